@@ -52,7 +52,7 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
     let job = sanitize(report.jobs.last().map_or("", String::as_str));
     let mut hint = format!("if you can remove the causes, `swarm undo {job}` then does the rest");
     if report.has_held_back_original && !args.force {
-        hint += "; with `--force`, it restores originals anyway, and keeps what is at their paths beside them";
+        hint += "; with `--force`, it takes the originals out of the trash anyway, and keeps your current files too";
     }
     Err(ApiError::new(ErrorCode::Failed, format!("{changes} cannot be undone")).hint(hint))
 }

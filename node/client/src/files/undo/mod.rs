@@ -68,7 +68,7 @@ pub struct UndoReport {
     pub actions: BTreeMap<String, UndoAction>,
     /// A sentence for each change that was not reversed.
     pub skipped: Vec<String>,
-    /// Whether a [forced](UndoRequest::is_forced) undo may restore one of those.
+    /// Whether a [forced](UndoRequest::is_forced) undo may get the original of one of those out of the trash.
     pub has_held_back_original: bool,
     pub warnings: Vec<String>,
     /// The directories that have received the files of the run, one for each mount.

@@ -13,7 +13,7 @@ use crate::files::tree::FileStatus;
 
 impl SkipReason {
     /// Whether restoring the original would lose nothing, as long as the current file is kept.
-    pub(super) const fn is_precaution(&self) -> bool {
+    const fn is_precaution(&self) -> bool {
         matches!(
             self,
             Self::Changed

@@ -5,7 +5,7 @@
 //!
 //! See also: `moves`, `in_place` and `directories` reverse those kinds of change. `exclusions`
 //! protects excluded files, and `dependents` databases and repositories. `skipped` has the messages,
-//! and `forced` what `--force` adds.
+//! and `forced` and `recovery` what `--force` adds.
 
 mod dependents;
 mod directories;
@@ -14,6 +14,7 @@ mod forced;
 mod in_place;
 mod index;
 mod moves;
+mod recovery;
 mod skipped;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -242,22 +243,32 @@ impl<'a> RunReverter<'a> {
             match reverted {
                 Ok(()) => self.mark_undone(change)?,
                 Err(reason) => {
-                    self.skip(change, reason);
-                    skipped.push(change);
+                    self.hold_back(change);
+                    skipped.push((change, reason));
                 }
             }
         }
+        let mut recovered = match is_forced && !self.is_dry_run() {
+            true => self.recover_originals(&skipped)?,
+            false => HashMap::new(),
+        };
+        for (change, reason) in &skipped {
+            self.report_skipped(change, reason, recovered.remove(&change.entry.offset));
+        }
         // Changes may block each other, so that none has a reason of its own.
         if self.report.skipped.is_empty() {
-            let paths = skipped.iter().map(|it| it.path.display_from(&self.base));
+            let paths = skipped
+                .iter()
+                .map(|(it, _)| it.path.display_from(&self.base));
             self.report
                 .skipped
                 .extend(paths.map(|it| format!("cannot undo the change to `{it}`")));
         }
         if !self.is_dry_run() {
-            for change in skipped {
+            for (change, _) in skipped {
                 if let Err(error) = self.unlink_returned_file(change) {
-                    self.skip(change, error.into());
+                    self.hold_back(change);
+                    self.report_skipped(change, &error.into(), None);
                 }
             }
             self.remove_temporary_links();

@@ -54,45 +54,86 @@ impl From<io::Error> for SkipReason {
     }
 }
 
+impl SkipReason {
+    /// Whether the user can remove the cause without giving up any file.
+    pub(super) const fn is_transient(&self) -> bool {
+        matches!(self, Self::OpenForWriting | Self::Failed(_))
+    }
+}
+
 impl<'a> RunReverter<'a> {
-    pub(super) fn skip(&mut self, change: &PendingChange<'a>, reason: SkipReason) {
+    /// Keeps the earlier changes that depend on this one from being reversed.
+    pub(super) fn hold_back(&mut self, change: &PendingChange<'a>) {
         self.blocked_paths.insert(change.path);
         let old = change.change.original();
         if matches!(change.change, RecordedChange::Removed(_)) {
             self.unrestored_tasks.insert(change.task);
         }
-        if is_ignore_file(change.path) && old.is_some() {
+        if is_ignore_file(change.path) && old.is_some() && !self.equals_original(change) {
             self.unguarded_directories.extend(change.path.parent());
         }
         if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
             self.pinned_inodes
                 .insert(self.index.identity(change.path, &old.status));
         }
-        let original = match old {
-            Some(Original {
-                fate: OriginalFate::Kept(kept),
-                status,
-                ..
-            }) if self.status(kept).is_ok_and(|it| it.is_some()) => {
-                let intact = self.intact_version(kept, status).ok().flatten();
-                if intact.as_ref().is_some_and(|it| it != kept) {
-                    self.warn_about_edited_original(change.path, kept);
-                }
-                format!("; the original is `{}`", intact.as_ref().unwrap_or(kept))
-            }
-            Some(old) if let Some(copy) = self.copy_of_moved_file(old) => {
-                format!("; the original is `{copy}`")
-            }
-            _ => String::new(),
+    }
+
+    /// Whether the path has the content of its original again, as after `git restore`.
+    fn equals_original(&mut self, change: &PendingChange<'_>) -> bool {
+        let (Some(original), Ok(Some(current))) =
+            (self.original_in_trash(change), self.status(change.path))
+        else {
+            return false;
         };
-        self.report.has_held_back_original |= reason.is_precaution()
-            && !original.is_empty()
-            && !is_ignore_file(change.path)
-            && old.is_some_and(|it| matches!(it.fate, OriginalFate::Kept(_)));
+        self.status(&original)
+            .is_ok_and(|it| it.is_some_and(|it| it.len == current.len))
+            && matches!(
+                self.continues_with(change.path, &current, 0, &original),
+                Ok(true)
+            )
+    }
+
+    /// The intact version of a change's original, or else the edited one.
+    pub(super) fn original_in_trash(
+        &mut self,
+        change: &PendingChange<'_>,
+    ) -> Option<WorkspacePath> {
+        let old = change.change.original()?;
+        match &old.fate {
+            OriginalFate::Kept(kept) if self.status(kept).is_ok_and(|it| it.is_some()) => {
+                let intact = self.intact_version(kept, &old.status).ok().flatten();
+                Some(intact.unwrap_or_else(|| kept.clone()))
+            }
+            _ => self.copy_of_moved_file(old),
+        }
+    }
+
+    /// `recovered` is where the original is if it has left the trash.
+    pub(super) fn report_skipped(
+        &mut self,
+        change: &PendingChange<'_>,
+        reason: &SkipReason,
+        recovered: Option<WorkspacePath>,
+    ) {
+        let location = match recovered {
+            Some(location) => Some(location),
+            None => self.original_in_trash(change),
+        };
+        if let Some(Original {
+            fate: OriginalFate::Kept(kept),
+            ..
+        }) = change.change.original()
+            && location.as_ref().is_some_and(|it| it != kept)
+            && self.status(kept).is_ok_and(|it| it.is_some())
+        {
+            self.warn_about_edited_original(change.path, kept);
+        }
+        self.report.has_held_back_original |= location.is_some() && !reason.is_transient();
+        let original = location.map_or_else(String::new, |it| format!("; the original is `{it}`"));
         let path = change.path.display_from(&self.base);
         let reason = match reason {
             SkipReason::Consequence if self.lost_moves.contains(&change.entry.offset) => {
-                SkipReason::MovedAndChanged
+                &SkipReason::MovedAndChanged
             }
             reason => reason,
         };

@@ -1,0 +1,135 @@
+//! The last resort of `swarm undo --force`: an original that cannot return to its path goes to a new directory,
+//! since it would expire in the trash.
+//!
+//! Invariant: that directory is private and excluded, and keeps the relative paths, so that a database stays
+//! with its journal.
+
+use std::collections::{HashMap, HashSet};
+use std::io::{self, Write as _};
+
+use rustix::fs::Access;
+use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::IGNORE_FILE_NAME;
+
+use super::{PendingChange, RunReverter, SkipReason};
+use crate::files::trash::log::RecordState;
+use crate::files::tree::{as_std_path, to_workspace_path};
+
+/// The name of the directory.
+const RECOVERY_DIRECTORY: &[u8] = b"swarm-originals";
+/// Its subdirectory for the originals, one of which may be an ignore file itself.
+const FILES_DIRECTORY: &[u8] = b"files";
+
+impl RunReverter<'_> {
+    /// Moves the originals of the `skipped` changes out of the trash. Returns their new paths, by log offset.
+    /// Fails only if the log cannot be written.
+    pub(super) fn recover_originals(
+        &mut self,
+        skipped: &[(&PendingChange<'_>, SkipReason)],
+    ) -> io::Result<HashMap<u64, WorkspacePath>> {
+        // Another attempt may well restore these, and needs all of a task's originals.
+        let transient = skipped.iter().filter(|(_, reason)| reason.is_transient());
+        let postponed_tasks = HashSet::<_>::from_iter(transient.map(|(change, _)| change.task));
+        let mut directories = HashMap::new();
+        let mut locations = HashMap::new();
+        // The earliest version of a path gets its name.
+        for (change, _) in skipped.iter().rev() {
+            let Some(original) = self.original_in_trash(change) else {
+                continue;
+            };
+            if postponed_tasks.contains(&change.task) {
+                continue;
+            }
+            match self.recover(&original, change.path, &mut directories) {
+                Ok(location) => {
+                    self.log
+                        .set_state(change.entry.offset, RecordState::Undone)?;
+                    locations.insert(change.entry.offset, location);
+                }
+                Err(error) => {
+                    let path = change.path.display_from(&self.base);
+                    let warning =
+                        format!("cannot take the original `{path}` out of the trash: {error}");
+                    self.report.warnings.push(warning);
+                }
+            }
+        }
+        Ok(locations)
+    }
+
+    /// `directories` has those that have been created, by their parents.
+    fn recover(
+        &mut self,
+        original: &WorkspacePath,
+        path: &WorkspacePath,
+        directories: &mut HashMap<WorkspacePath, WorkspacePath>,
+    ) -> io::Result<WorkspacePath> {
+        let parent = self
+            .choose_recovery_parent(original, path)
+            .ok_or_else(|| io::Error::other("no directory around its path is writable"))?;
+        let directory = match directories.get(&parent) {
+            Some(directory) => directory.clone(),
+            None => self.create_recovery_directory(&parent)?,
+        };
+        directories.insert(parent.clone(), directory.clone());
+        let relative = as_std_path(path).strip_prefix(as_std_path(&parent));
+        let mut location = directory;
+        for name in [FILES_DIRECTORY].into_iter().chain(
+            relative
+                .map_err(io::Error::other)?
+                .iter()
+                .map(|it| it.as_encoded_bytes()),
+        ) {
+            // A run may have had a file, and later a directory, at one path.
+            if !self
+                .tree
+                .status(&location)?
+                .is_some_and(|it| it.is_directory())
+            {
+                location = self.tree.unused_path(&location, "")?;
+                self.tree.create_directory(&location, 0o700)?;
+            }
+            location = location.join(name).map_err(io::Error::other)?;
+        }
+        let location = self.tree.unused_path(&location, "")?;
+        self.rename_or_copy(original, &location)?;
+        Ok(location)
+    }
+
+    /// The outermost suitable directory around `path` within the run's, or else the nearest one.
+    fn choose_recovery_parent(
+        &mut self,
+        original: &WorkspacePath,
+        path: &WorkspacePath,
+    ) -> Option<WorkspacePath> {
+        let device = self.tree.device_around(original);
+        let mut candidates = Vec::new();
+        for child in path.ancestors() {
+            if let Some(directory) = child.parent()
+                && self.tree.directory(&directory).is_ok()
+                && self.tree.device_around(&child) == device
+                && rustix::fs::access(as_std_path(&directory), Access::WRITE_OK).is_ok()
+            {
+                candidates.push(directory);
+            }
+        }
+        let outermost = candidates
+            .iter()
+            .rfind(|it| it.starts_with(&self.run_directory));
+        outermost.or(candidates.first()).cloned()
+    }
+
+    fn create_recovery_directory(&mut self, parent: &WorkspacePath) -> io::Result<WorkspacePath> {
+        let preferred = parent.join(RECOVERY_DIRECTORY).map_err(io::Error::other)?;
+        let directory = self.tree.unused_path(&preferred, "")?;
+        self.tree.create_directory(&directory, 0o700)?;
+        // The originals may be private, so git must not add them either.
+        for name in [IGNORE_FILE_NAME, ".gitignore"] {
+            let path = to_workspace_path(&as_std_path(&directory).join(name))?;
+            let mut ignore_file = self.tree.create(&path)?;
+            ignore_file.write_all(b"*\n")?;
+            ignore_file.sync_data()?;
+        }
+        Ok(directory)
+    }
+}
