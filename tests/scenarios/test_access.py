@@ -113,6 +113,10 @@ class TestMissesInTheProject:
             "ln .hidden/b.state .hidden/c; swarm run 'echo > {}' ::: .hidden/c; mv .hidden/b.state v; swarm undo",
             "ln d/a.state d/b.state; swarm run 'echo > {}' ::: d/a.state; mv d/b.state v; swarm undo",
             "cd .hidden; ln b.state c; swarm run 'echo > {}' ::: c; mv b.state ../v; swarm undo",
+            "echo 'mkdir b; ln -s b l; touch b/v; ln -s ../l/v .hidden/v' > .s; swarm run --once sh .s",
+            "mkdir b; ln -s b l; echo 'ln -s ../l/v .hidden/v' > .s; swarm run --once sh .s; echo 1 > b/v",
+            "echo 1 > ../outside/n; swarm run ln {} v ::: ../outside/n",
+            "echo 1 > u; ln u v; swarm run rm ::: v; mv u .hidden; swarm undo",
             "mkdir e; touch e/pyvenv.cfg e/v; swarm run --once find e -name v -delete; rm e/pyvenv.cfg; swarm undo",
         ],
     )

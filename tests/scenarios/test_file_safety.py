@@ -15,6 +15,15 @@ from tests.harness.prerequisites import require_installed, skip_missing
 pytestmark = pytest.mark.variants_in_full
 
 CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
+# Options for bubblewrap that make `d` a disk whose trash holds 10 MiB.
+SMALL_DISK = [
+    "--size",
+    str(100 << 20),
+    "--perms",
+    "0777",
+    "--tmpfs",
+    f"{HOME}/project/d",
+]
 CRATE = {
     "p/main.rs": "fn main() {}\n",
     "p/__pycache__/a.pyc": "bytecode\n",
@@ -71,7 +80,7 @@ class TestUndo:
     @pytest.mark.parametrize(
         "name, later",
         [
-            ("a", "touch a-wal"),
+            ("a", "echo frames > a-wal"),
             ("a", "ln -s a .swarmignore"),
             (".git/packed-refs", "touch .git/HEAD"),
         ],
@@ -82,6 +91,92 @@ class TestUndo:
 
         undo = machine.run(f"echo later >> {name}; {later}; swarm undo --force")
         assert undo.exit_code != 0 and machine.read(name) == "new\nlater\n", str(undo)
+        assert machine.read(f"swarm-originals/files/{name}") == "old\n"
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "mv rules .swarmignore; rm d/pay",
+            "rm d/pay; ln -s nowhere d/.swarmignore",
+        ],
+    )
+    def test_force_recovers_an_original_that_cannot_be_excluded(self, machine, change):
+        machine.write({".swarmignore": "pay\n", "rules": "x\n", "d/pay": "1"})
+        machine.write({"change": change, "plain": "1"})
+        machine.succeed("swarm run --once sh change .swarmignore")
+        assert_failed(machine.run("swarm undo"), "--force")
+
+        assert_failed(machine.run("swarm undo --force"), "swarm-originals/files/d/pay`")
+        assert machine.read("swarm-originals/files/d/pay") == "1"
+        machine.succeed("rm -f .swarmignore d/.swarmignore")
+        sent = machine.succeed("swarm run --dry-run ls ::: .").stderr
+        assert "plain (1B)" in sent and "pay (1B)" not in sent, sent
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "later", ["touch a-wal", "head -c 512 /dev/zero > a-journal"]
+    )
+    def test_journal_without_a_transaction_holds_nothing_back(self, machine, later):
+        machine.write({"a": "old\n"})
+        machine.succeed(f"swarm run --once 'echo new > a'; {later}; swarm undo")
+
+        assert machine.read("a") == "old\n"
+
+    @pytest.mark.full
+    def test_equal_ignore_file_holds_nothing_back(self, machine):
+        machine.write({"d/.swarmignore": "pay\n", "d/a": "1", "d/pay": "2"})
+        machine.succeed("swarm run rm -r ::: d; mkdir d; echo pay > d/.swarmignore")
+
+        machine.run("swarm undo")
+        assert (machine.read("d/a"), machine.read("d/pay")) == ("1", "2")
+
+    @pytest.mark.full
+    def test_unsent_original_outlives_its_backup(self, machine):
+        machine.write({".state": "old\n", "rotate": "n=.sta'te'; mv $n $n~; echo > $n"})
+        machine.succeed("swarm run --once sh rotate; rm .state~; swarm undo")
+
+        assert machine.read(".state") == "old\n"
+
+    @pytest.mark.full
+    def test_force_leaves_the_original_of_an_open_file_for_later(self, machine):
+        machine.write({"a": "old\n"})
+        machine.succeed("swarm run --once 'echo new > a'")
+
+        assert_failed(machine.run("exec 7<> a; swarm undo --force"), "open for writing")
+        machine.succeed("swarm undo")
+        assert machine.read("a") == "old\n"
+
+    @pytest.mark.full
+    def test_unsent_original_survives_a_write_through_an_open_file(self, machine):
+        machine.write({".state": "old\n", "replace": "echo new > t; mv t .sta'te'"})
+        machine.succeed("exec 7<> .state; swarm run --once sh replace; echo x >&7")
+
+        run = machine.run("swarm undo")
+        original = run.stderr.split("the original is `")[1].split("`")[0]
+        assert machine.succeed(f"cat {original}").stdout == "old\n"
+
+    @pytest.mark.full
+    def test_unsent_hard_link_stays_if_its_copy_does_not_fit(self, machine):
+        line = """
+            cd d; head -c 6M /dev/zero > .image; ln .image .snapshot
+            echo 'rm .sna?shot' > clean; swarm run --once sh clean; ls -A
+        """
+
+        run = machine.start(line, mounts=SMALL_DISK).wait()
+        assert ".snapshot" in run.stdout and "trash" in run.stderr, str(run)
+
+    @pytest.mark.full
+    def test_file_that_the_user_took_from_the_trash_evicts_nothing(self, machine):
+        line = """
+            set -e; cd d; echo old > a; head -c 8M /dev/zero > b; head -c 3M /dev/zero > c
+            swarm run --name first rm ::: a; swarm run rm ::: b; swarm run true ::: 1
+            mv .swarm-trash-*/*/sent/b.* b
+            swarm run rm ::: c; swarm undo first; cat a
+        """
+
+        run = assert_succeeded(machine.start(line, mounts=SMALL_DISK))
+        assert run.stdout == "old\n"
 
     @pytest.mark.parametrize("command", ["mv -b", "ln -sb"])
     def test_file_that_a_rename_replaces_outlives_its_backup(self, machine, command):
