@@ -132,8 +132,8 @@ impl PackSet {
         withdrawn.map(|(hash, _)| *hash).collect()
     }
 
-    /// Removes the packs that are small, are mostly unused or have a `withdrawn` member, and adds their
-    /// `used` content to `pending`.
+    /// Removes the packs that are small or mostly unused, and adds their `used` content to
+    /// `pending`. Rewrites the others that have a `withdrawn` member.
     fn absorb_into(
         &mut self,
         pending: &mut PendingMembers,
@@ -148,9 +148,15 @@ impl PackSet {
             let is_small = used_bytes <= pending.bytes * MERGE_RATIO
                 && used_bytes + pending.bytes <= PACK_TARGET_BYTES;
             let has_withdrawn_member = withdrawn.iter().any(|it| pack.members.contains_key(it));
-            if is_small || has_withdrawn_member || used_bytes * WASTE_RATIO < pack.blob.len {
+            if is_small || used_bytes * WASTE_RATIO < pack.blob.len {
                 members.for_each(|(hash, range)| pending.insert(*hash, pack.content(range)));
                 self.packs.remove(position);
+            } else if has_withdrawn_member {
+                // The new content stays apart: as the argument of a single call, it is withdrawn next.
+                let mut remaining = PendingMembers::default();
+                members.for_each(|(hash, range)| remaining.insert(*hash, pack.content(range)));
+                self.packs
+                    .splice(position..=position, remaining.into_packs());
             }
         }
     }

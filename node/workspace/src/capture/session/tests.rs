@@ -104,6 +104,18 @@ fn pack_loses_a_file_that_is_no_longer_sent() {
 }
 
 #[test]
+fn arguments_of_successive_calls_stay_out_of_the_large_pack() {
+    let names = Vec::from_iter((0..200).map(|it| format!("old{it}")));
+    let mut caller = TestCaller::with_files(&Vec::from_iter(names.iter().map(String::as_str)));
+    let first_packs = [".a", ".b", ".c", ".d"].map(|name| {
+        caller.write(name);
+        caller.capture([argument(name)]).0.manifest.packs[0]
+    });
+    assert_ne!(first_packs[0], first_packs[1]);
+    assert_eq!(first_packs[1], first_packs[3]);
+}
+
+#[test]
 fn only_an_argument_sends_a_whole_directory_and_no_string_sends_a_credential() {
     let mut caller = TestCaller::with_files(&["../.ssh/id_rsa", "data/key.pem"]);
     let huge = fs::File::create(caller.local("data/huge")).unwrap();
