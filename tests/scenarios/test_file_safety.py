@@ -523,6 +523,15 @@ class TestUndo:
         assert os.getxattr(machine.path("a"), "user.comment") == b"notes"
 
     @pytest.mark.full
+    def test_attribute_of_a_file_server_is_no_edit(self, machine):
+        machine.succeed("swarm run --once 'mkdir d; echo 1 > d/a'")
+        for path in ["d", "d/a"]:
+            os.setxattr(machine.path(path), "user.com.dropbox.attrs", b"1")
+
+        machine.succeed("swarm undo")
+        assert not machine.path("d").exists()
+
+    @pytest.mark.full
     def test_open_file_is_not_moved_by_copying_it(self, machine):
         machine.write({"log": "one\n"})
         disk = ["--perms", "0777", "--tmpfs", f"{HOME}/project/d"]

@@ -16,6 +16,15 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 /// Enough for 500 entries, which is about as many as ext4 stores.
 const ACL_BYTES_MAX: usize = 4096;
 
+/// How the attributes start that file servers, sync clients and container runtimes add to every file.
+const BOOKKEEPING_PREFIXES: [&[u8]; 5] = [
+    b"user.DOSATTRIB",
+    b"user.com.dropbox.",
+    b"user.containers.",
+    b"user.fuseoverlayfs.",
+    b"user.overlay.",
+];
+
 /// The numeric ids of a file's user and group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileOwner {
@@ -33,18 +42,20 @@ pub(super) struct FileAttributes {
 
 /// Whether a file has an ACL, or extended attributes of the user.
 pub(super) fn has_extended_attributes(path: &Path) -> bool {
-    has_attribute_starting_with(path, b"")
+    has_attribute(path, |_| true)
 }
 
 /// Whether a file has extended attributes of the user, which unlike an ACL it cannot inherit.
 pub(super) fn has_user_attributes(path: &Path) -> bool {
-    has_attribute_starting_with(path, b"user.")
+    has_attribute(path, |name| {
+        name.starts_with(b"user.") && !BOOKKEEPING_PREFIXES.iter().any(|it| name.starts_with(it))
+    })
 }
 
-fn has_attribute_starting_with(path: &Path, prefix: &[u8]) -> bool {
+fn has_attribute(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
     let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
     let len = llistxattr(path, &mut names[..]).unwrap_or(0);
-    own_names(&names[..len]).any(|it| it.starts_with(prefix))
+    own_names(&names[..len]).any(is_wanted)
 }
 
 /// The permission bits that a directory's default ACL allows its new entries, in place of the umask.
