@@ -173,6 +173,10 @@ impl DirectoryPatterns {
             user_files.extend(USER_PATTERNS.pattern_files.iter().map(|it| local.join(it)));
             // As in a container with another user's `HOME`. git goes on too.
             user_files.retain(|it| !is_locked_by_other_user(it));
+            user_files.retain(|it| {
+                !it.canonicalize()
+                    .is_ok_and(|it| it == Path::new("/dev/null"))
+            });
         }
         let mut former = Vec::new();
         for content in former_versions {
