@@ -231,7 +231,11 @@ impl ChangeApplier {
         let staged = context.staged.get(path).filter(|staged| {
             self.has_inode(staged, status.inode) || self.has_new_name(context, path)
         });
-        self.plan_fate(context, path, status, file, staged.copied())
+        let original = self.plan_fate(context, path, status, file, staged.copied())?;
+        if let OriginalFate::Kept(kept) = &original.fate {
+            self.copy_if_linked(context, path, &status, file, kept)?;
+        }
+        Ok(original)
     }
 
     /// Like [`Self::plan_original`], for a file that lives on only if it has the temporary link `staged`.
@@ -253,10 +257,7 @@ impl ChangeApplier {
                 };
                 let allotted = self.trash.lock().allot(context.id, path, &status, purpose);
                 match allotted {
-                    Ok(kept) => {
-                        self.copy_if_linked(context, path, &status, file, &kept)?;
-                        OriginalFate::Kept(kept)
-                    }
+                    Ok(kept) => OriginalFate::Kept(kept),
                     Err(cause) => {
                         self.give_up(path, file, cause)?;
                         OriginalFate::NotKept
