@@ -91,7 +91,7 @@ class TestUndo:
 
         undo = machine.run(f"echo later >> {name}; {later}; swarm undo --force")
         assert undo.exit_code != 0 and machine.read(name) == "new\nlater\n", str(undo)
-        assert machine.read(f"swarm-originals/files/{name}") == "old\n"
+        assert machine.succeed(f"cat swarm-originals-*/files/{name}").stdout == "old\n"
 
     @pytest.mark.full
     @pytest.mark.parametrize(
@@ -107,8 +107,8 @@ class TestUndo:
         machine.succeed("swarm run --once sh change .swarmignore")
         assert_failed(machine.run("swarm undo"), "--force")
 
-        assert_failed(machine.run("swarm undo --force"), "swarm-originals/files/d/pay`")
-        assert machine.read("swarm-originals/files/d/pay") == "1"
+        assert_failed(machine.run("swarm undo --force"), "/files/d/pay`")
+        assert machine.succeed("cat swarm-originals-*/files/d/pay").stdout == "1"
         machine.succeed("rm -f .swarmignore d/.swarmignore")
         sent = machine.succeed("swarm run --dry-run ls ::: .").stderr
         assert "plain (1B)" in sent and "pay (1B)" not in sent, sent

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::io;
 
 use rustix::fs::{Access, OFlags};
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
     CONFLICT_INFIX, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name,
@@ -23,8 +24,8 @@ use crate::files::undo::UndoAction;
 
 /// Ends the name of the directory that takes an original whose path is occupied.
 const ORIGINAL_SUFFIX: &str = ".swarm-original";
-/// The name of a copy until it is complete.
-const COPY_NAME: &str = ".swarm-tmp-copy";
+/// Starts the name of a copy until it is complete.
+const COPY_PREFIX: &str = ".swarm-tmp-copy-";
 
 impl<'a> RunReverter<'a> {
     pub(super) fn link_moved_file<'b>(
@@ -202,10 +203,9 @@ impl<'a> RunReverter<'a> {
             .filter(|it| it.kind == LocalFileKind::Regular)
             .ok_or(error)?;
         let directory = path.parent().unwrap_or_else(WorkspacePath::root);
-        let stem = directory
-            .join(COPY_NAME.as_bytes())
-            .map_err(io::Error::other)?;
-        let copy = self.tree.unused_path(&stem, "")?;
+        // A repeated undo replaces what an interrupted one has left.
+        let name = format!("{COPY_PREFIX}{}", Hash::of(path.as_bytes()).to_hex());
+        let copy = directory.join(name.as_bytes()).map_err(io::Error::other)?;
         let mut file = self.tree.open(source, OFlags::RDONLY)?;
         self.tree.copy_to(&mut file, &copy, &status)?;
         if let Err(error) = self.tree.rename(&copy, path) {

@@ -4,7 +4,7 @@
 //! Invariant: that directory is private and excluded, and keeps the relative paths, so that a database stays
 //! with its journal.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io::{self, Write as _};
 
 use rustix::fs::Access;
@@ -12,11 +12,12 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::IGNORE_FILE_NAME;
 
 use super::{PendingChange, RunReverter, SkipReason};
-use crate::files::trash::log::RecordState;
+use crate::files::trash::log::{LogEntry, RecordState};
 use crate::files::tree::{as_std_path, to_workspace_path};
 
-/// The name of the directory.
-const RECOVERY_DIRECTORY: &[u8] = b"swarm-originals";
+/// Starts the name of the directory, which ends with the id of a job.
+const RECOVERY_DIRECTORY_PREFIX: &str = "swarm-originals-";
+const IGNORE_EVERYTHING: &[u8] = b"*\n";
 /// Its subdirectory for the originals, one of which may be an ignore file itself.
 const FILES_DIRECTORY: &[u8] = b"files";
 
@@ -27,9 +28,10 @@ impl RunReverter<'_> {
         &mut self,
         skipped: &[(&PendingChange<'_>, SkipReason)],
     ) -> io::Result<HashMap<u64, WorkspacePath>> {
-        // Another attempt may well restore these, and needs all of a task's originals.
-        let transient = skipped.iter().filter(|(_, reason)| reason.is_transient());
-        let postponed_tasks = HashSet::<_>::from_iter(transient.map(|(change, _)| change.task));
+        // Another attempt may well succeed, and needs the originals of the earlier changes too.
+        if skipped.iter().any(|(_, reason)| reason.is_transient()) {
+            return Ok(HashMap::new());
+        }
         let mut directories = HashMap::new();
         let mut locations = HashMap::new();
         // The earliest version of a path gets its name.
@@ -37,9 +39,6 @@ impl RunReverter<'_> {
             let Some(original) = self.original_in_trash(change) else {
                 continue;
             };
-            if postponed_tasks.contains(&change.task) {
-                continue;
-            }
             match self.recover(&original, change.path, &mut directories) {
                 Ok(location) => {
                     self.log
@@ -119,15 +118,29 @@ impl RunReverter<'_> {
         outermost.or(candidates.first()).cloned()
     }
 
+    /// Uses that of an interrupted undo again, which may have the other half of a database.
     fn create_recovery_directory(&mut self, parent: &WorkspacePath) -> io::Result<WorkspacePath> {
-        let preferred = parent.join(RECOVERY_DIRECTORY).map_err(io::Error::other)?;
+        let first_delivery = self.entries.iter().find_map(LogEntry::delivery);
+        let job = first_delivery.map_or("", |it| &it.job.id);
+        let name = format!("{RECOVERY_DIRECTORY_PREFIX}{job}");
+        let preferred = parent.join(name.as_bytes()).map_err(io::Error::other)?;
+        let ignore_file = as_std_path(&preferred).join(IGNORE_FILE_NAME);
+        if self
+            .tree
+            .status(&preferred)?
+            .is_some_and(|it| it.is_directory() && it.mode & 0o077 == 0)
+            && ignore_file.symlink_metadata().is_ok_and(|it| it.is_file())
+            && std::fs::read(ignore_file)? == IGNORE_EVERYTHING
+        {
+            return Ok(preferred);
+        }
         let directory = self.tree.unused_path(&preferred, "")?;
         self.tree.create_directory(&directory, 0o700)?;
         // The originals may be private, so git must not add them either.
-        for name in [IGNORE_FILE_NAME, ".gitignore"] {
+        for name in [".gitignore", IGNORE_FILE_NAME] {
             let path = to_workspace_path(&as_std_path(&directory).join(name))?;
             let mut ignore_file = self.tree.create(&path)?;
-            ignore_file.write_all(b"*\n")?;
+            ignore_file.write_all(IGNORE_EVERYTHING)?;
             ignore_file.sync_data()?;
         }
         Ok(directory)
