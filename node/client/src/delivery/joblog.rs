@@ -2,7 +2,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read as _, Write};
-use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -22,8 +21,13 @@ const STDOUT_PATH: &str = "-";
 /// An open job log.
 pub(super) struct JobLogWriter {
     path: PathBuf,
-    /// `None` for standard output, where the lines go among the output of the tasks.
-    file: Option<BufWriter<File>>,
+    destination: JobLogDestination,
+}
+
+enum JobLogDestination {
+    /// The lines go among the output of the tasks.
+    Stream(OutputStream),
+    File(BufWriter<File>),
 }
 
 impl JobLogWriter {
@@ -33,17 +37,18 @@ impl JobLogWriter {
         working_directory: &Path,
         sink: &mut dyn OutputSink,
     ) -> Result<Self, ApiError> {
-        let file = (target.path != Path::new(STDOUT_PATH)).then(|| {
-            let path = working_directory.join(&target.path);
-            check_destination(&path, target.append)?;
-            open_destination(&path, target.append)
-        });
-        let file = file
-            .transpose()
-            .map_err(|error| write_error(&target.path, &error))?;
+        let destination = match target.path.to_str() {
+            Some(STDOUT_PATH | "/dev/stdout" | "/dev/fd/1") => {
+                JobLogDestination::Stream(OutputStream::Stdout)
+            }
+            Some("/dev/stderr" | "/dev/fd/2") => JobLogDestination::Stream(OutputStream::Stderr),
+            _ => open_file(&working_directory.join(&target.path), target.append)
+                .map(|file| JobLogDestination::File(BufWriter::new(file)))
+                .map_err(|error| write_error(&target.path, &error))?,
+        };
         let mut log = Self {
             path: target.path.clone(),
-            file: file.map(BufWriter::new),
+            destination,
         };
         if !target.append {
             log.write(HEADER.as_bytes(), sink)?;
@@ -87,14 +92,17 @@ impl JobLogWriter {
     }
 
     pub(super) fn flush(&mut self) -> Result<(), ApiError> {
-        let flushed = self.file.as_mut().map_or(Ok(()), Write::flush);
+        let flushed = match &mut self.destination {
+            JobLogDestination::File(file) => file.flush(),
+            JobLogDestination::Stream(_) => Ok(()),
+        };
         flushed.map_err(|error| write_error(&self.path, &error))
     }
 
     fn write(&mut self, line: &[u8], sink: &mut dyn OutputSink) -> Result<(), ApiError> {
-        let written = match &mut self.file {
-            Some(file) => file.write_all(line),
-            None => sink.write(OutputStream::Stdout, line),
+        let written = match &mut self.destination {
+            JobLogDestination::File(file) => file.write_all(line),
+            JobLogDestination::Stream(stream) => sink.write(*stream, line),
         };
         written.map_err(|error| write_error(&self.path, &error))
     }
@@ -142,23 +150,16 @@ fn check_destination(path: &Path, appends: bool) -> io::Result<()> {
     }
 }
 
-/// On Linux, opening a descriptor's path opens its file anew, with another position, and can truncate it.
-fn open_destination(path: &Path, appends: bool) -> io::Result<File> {
+fn open_file(path: &Path, appends: bool) -> io::Result<File> {
+    check_destination(path, appends)?;
+    // On Linux, opening a descriptor's path opens its file anew, and can truncate it.
     let appends = appends || is_descriptor(path);
-    match path.to_str() {
-        Some("/dev/stdout" | "/dev/fd/1") => {
-            io::stdout().as_fd().try_clone_to_owned().map(File::from)
-        }
-        Some("/dev/stderr" | "/dev/fd/2") => {
-            io::stderr().as_fd().try_clone_to_owned().map(File::from)
-        }
-        _ => OpenOptions::new()
-            .create(true)
-            .write(true)
-            .append(appends)
-            .truncate(!appends)
-            .open(path),
-    }
+    OpenOptions::new()
+        .create(true)
+        .write(true)
+        .append(appends)
+        .truncate(!appends)
+        .open(path)
 }
 
 fn is_descriptor(path: &Path) -> bool {
