@@ -167,6 +167,30 @@ class TestUndo:
         assert ".snapshot" in run.stdout and "trash" in run.stderr, str(run)
 
     @pytest.mark.full
+    def test_refused_removal_evicts_nothing(self, machine):
+        line = """
+            set -e; cd d; head -c 5M /dev/zero > a; swarm run --name first rm ::: a
+            head -c 6M /dev/zero > .image; ln .image .snapshot
+            echo 'rm .sna?shot' > clean; swarm run --once sh clean && exit 1
+            swarm undo first; wc -c < a
+        """
+
+        run = assert_succeeded(machine.start(line, mounts=SMALL_DISK))
+        assert run.stdout == f"{5 << 20}\n"
+
+    @pytest.mark.full
+    def test_failed_undo_does_not_renew_a_run(self, machine):
+        line = """
+            set -e; cd d; for name in a b c; do head -c 4M /dev/zero > $name; done; echo 1 > m
+            swarm run --name first --once 'rm a; mv m n'; swarm run --name second rm ::: b
+            echo later > a; swarm undo first && exit 1
+            swarm run rm ::: c; swarm undo second; wc -c < b
+        """
+
+        run = assert_succeeded(machine.start(line, mounts=SMALL_DISK))
+        assert run.stdout == f"{4 << 20}\n" and "the trash is full" in run.stderr
+
+    @pytest.mark.full
     def test_file_that_the_user_took_from_the_trash_evicts_nothing(self, machine):
         line = """
             set -e; cd d; echo old > a; head -c 8M /dev/zero > b; head -c 3M /dev/zero > c

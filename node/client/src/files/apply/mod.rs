@@ -459,8 +459,9 @@ impl ChangeApplier {
     }
 
     fn end_batch(&mut self) {
+        let synced = self.trash.lock().end_batch();
         self.warn_about_new_evictions();
-        if let Err(error) = self.trash.lock().end_batch() {
+        if let Err(error) = synced {
             self.warnings.push(format!(
                 "the undo log may not survive a power failure: {error}"
             ));

@@ -149,8 +149,6 @@ impl ChangeApplier {
         path: &WorkspacePath,
         change: RecordedChange,
     ) -> Result<(), ApplyError> {
-        // Other runs may have given way to the change's original.
-        self.warn_about_new_evictions();
         let mut trash = self.trash.lock();
         let logged = trash.log_change(&mut self.tree, context.id, path, change);
         logged.map_err(ApplyError::UndoLog)
@@ -422,6 +420,11 @@ impl ChangeApplier {
             .allot(context.id, path, &dense, TrashPurpose::SentOriginal)
     }
 
+    pub(super) fn make_room_for_copy(&mut self, path: &WorkspacePath, status: &FileStatus) {
+        self.trash.lock().before_copy(path, status);
+        self.warn_about_new_evictions();
+    }
+
     fn copy_to_trash(
         &mut self,
         path: &WorkspacePath,
@@ -429,6 +432,7 @@ impl ChangeApplier {
         copy: &WorkspacePath,
     ) -> io::Result<()> {
         let mut source = self.tree.open(path, OFlags::RDONLY)?;
+        self.make_room_for_copy(path, status);
         let file = self.tree.copy_without_sync(&mut source, copy, status)?;
         self.syncs.add(file)
     }
@@ -542,6 +546,7 @@ impl ChangeApplier {
     ) -> io::Result<()> {
         let copy = spare_copy_path(kept)?;
         let mut source = self.tree.open(path, OFlags::RDONLY)?;
+        self.make_room_for_copy(path, status);
         self.tree.copy_to(&mut source, &copy, status)?;
         self.tree.replace(&copy, kept)?;
         // The removal of the original goes to another disk, and must not get there first.

@@ -123,6 +123,9 @@ impl ChangeApplier {
                 copy.sync_all()?;
                 return Ok(original);
             }
+            if source.is_ok() {
+                self.make_room_for_copy(path, &status);
+            }
             if let Err(error) = source.and_then(|mut it| self.tree.copy_to(&mut it, kept, &status))
             {
                 self.give_up(path, file, error.into())?;

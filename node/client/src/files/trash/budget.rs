@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::KeepError;
+use super::log::LOG_NAME;
 use super::roots::{self, DiskSpace, RunDirectory, SENT_DIRECTORY, TrashSection};
 
 /// How long the sizes of other runs are trusted, which other processes may change.
@@ -18,7 +19,10 @@ pub(super) struct TrashBudget {
     /// Never empty.
     roots: Vec<PathBuf>,
     own_name: String,
+    /// Includes the files that have been admitted, but whose renaming has failed.
     own_bytes: u64,
+    /// Whether `own_bytes` has been measured between an admission and its renaming, and may lack that file.
+    is_own_size_incomplete: bool,
     /// Everything but the run's own originals, in the order in which it gives way.
     others: VecDeque<EvictionCandidate>,
     others_bytes: u64,
@@ -72,14 +76,16 @@ impl TrashBudget {
     pub(super) fn measure(main_root: &Path, roots: Vec<PathBuf>, own_name: &str) -> Self {
         let is_own =
             |it: &EvictionCandidate| is_own_section(own_name, &it.directories[0], it.section);
-        let (own, others): (VecDeque<_>, VecDeque<_>) = eviction_candidates(&roots, |_, _| true)
-            .into_iter()
-            .partition(is_own);
+        let (own, others): (VecDeque<_>, VecDeque<_>) =
+            eviction_candidates(main_root, &roots, |_, _| true)
+                .into_iter()
+                .partition(is_own);
         Self {
             main_root: main_root.to_owned(),
             roots,
             own_name: own_name.to_owned(),
             own_bytes: own.iter().map(|it| it.bytes).sum(),
+            is_own_size_incomplete: false,
             others_bytes: others.iter().map(|it| it.bytes).sum(),
             others,
             evicted: Vec::new(),
@@ -99,7 +105,7 @@ impl TrashBudget {
         if std::mem::replace(&mut self.are_others_current, true) {
             return;
         }
-        let candidates = eviction_candidates(&self.roots, |directory, section| {
+        let candidates = eviction_candidates(&self.main_root, &self.roots, |directory, section| {
             !is_own_section(&self.own_name, directory, section)
         });
         self.others_bytes = candidates.iter().map(|it| it.bytes).sum();
@@ -115,7 +121,8 @@ impl TrashBudget {
         self.roots = roots;
     }
 
-    /// Counts a new file of `bytes`, for which older runs give way if that makes it fit.
+    /// Counts a new file of `bytes` if it fits once older runs have given way. They do so only in
+    /// [`Self::before_copy`] and [`Self::end_batch`], since a rename needs no space, and may fail.
     pub(super) fn admit(&mut self, bytes: u64) -> Result<(), KeepError> {
         if bytes == 0 {
             return Ok(());
@@ -130,10 +137,38 @@ impl TrashBudget {
             return Err(KeepError::NoRoom(limit));
         }
         self.own_bytes = needed;
-        if self.exceeds_limit(&space) {
+        Ok(())
+    }
+
+    /// Has older runs give way to an admitted copy of `bytes`, which is about to be written.
+    pub(super) fn before_copy(&mut self, bytes: u64) {
+        if self.must_evict() {
+            self.own_bytes = self.measure_own().saturating_add(bytes);
+            self.is_own_size_incomplete = true;
             self.evict_excess();
         }
-        Ok(())
+    }
+
+    /// Has older runs give way to the files that have really arrived.
+    pub(super) fn end_batch(&mut self) {
+        if std::mem::take(&mut self.is_own_size_incomplete) || self.must_evict() {
+            self.own_bytes = self.measure_own();
+            self.evict_excess();
+        }
+    }
+
+    fn must_evict(&self) -> bool {
+        !self.others.is_empty()
+            && DiskSpace::of(&self.roots[0]).is_ok_and(|it| self.exceeds_limit(&it))
+    }
+
+    /// Does not use the cache, which would be out of date after the next file.
+    fn measure_own(&self) -> u64 {
+        let directories = self.roots.iter().flat_map(|root| {
+            let names = TrashSection::Originals.subdirectories().iter();
+            names.map(|name| root.join(&self.own_name).join(name))
+        });
+        directories.map(|it| roots::disk_usage(&it)).sum()
     }
 
     /// Deletes files until `missing_bytes` returns zero, if there are enough. Returns whether that
@@ -204,6 +239,7 @@ fn is_own_section(own_name: &str, directory: &RunDirectory, section: TrashSectio
 
 /// What some roots hold, in the order in which it gives way. No undo may cost a run its originals.
 fn eviction_candidates(
+    main_root: &Path,
     roots: &[PathBuf],
     is_wanted: impl Fn(&RunDirectory, TrashSection) -> bool,
 ) -> Vec<EvictionCandidate> {
@@ -212,12 +248,20 @@ fn eviction_candidates(
         let name = directory.path.file_name().unwrap_or_default().to_owned();
         by_name.entry(name).or_default().push(directory);
     }
-    let mut runs = Vec::from_iter(by_name.into_values());
-    runs.sort_by_key(|directories| directories.iter().map(|it| it.last_use).max());
+    let mut runs = Vec::from_iter(by_name);
     let mut candidates = Vec::new();
     for section in TrashSection::IN_EVICTION_ORDER {
+        runs.sort_by_cached_key(|(name, directories)| {
+            // An undo counts as a use, but does not make the run's originals any newer.
+            let log = main_root.join(name).join(LOG_NAME).metadata();
+            let delivered_at = log.and_then(|it| it.modified()).ok();
+            delivered_at
+                .filter(|_| section == TrashSection::Originals)
+                .or_else(|| directories.iter().map(|it| it.last_use).max())
+        });
         let wanted = runs
             .iter()
+            .map(|(_, directories)| directories)
             .filter(|directories| is_wanted(&directories[0], section));
         candidates.extend(wanted.map(|directories| EvictionCandidate {
             directories: directories.clone(),

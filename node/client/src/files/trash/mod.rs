@@ -259,8 +259,9 @@ impl RunTrash {
             .collect()
     }
 
-    /// Makes the records of the batch durable.
+    /// Brings the trash within its limits, and makes the records of the batch durable.
     pub(super) fn end_batch(&mut self) -> io::Result<()> {
+        self.budgets.values_mut().for_each(TrashBudget::end_batch);
         match (
             &mut self.log,
             std::mem::take(&mut self.has_unsynced_records),
@@ -354,7 +355,7 @@ impl RunTrash {
         self.append(&UndoRecord::Written { path, status })
     }
 
-    /// Makes room for the file at `path`, and returns its future path in the trash. That is the same
+    /// Admits the file at `path`, and returns its future path in the trash. That is the same
     /// whenever the same task changes the same file, so a repeated step finds it.
     pub(super) fn allot(
         &mut self,
@@ -409,6 +410,14 @@ impl RunTrash {
         // Another process may have evicted the directory at any time.
         roots::create_private(&directory)?;
         Ok(kept)
+    }
+
+    /// Has older runs give way to a copy of the file at `path`, which has been [allotted](Self::allot).
+    pub(super) fn before_copy(&mut self, path: &WorkspacePath, status: &FileStatus) {
+        let directory = path.parent().unwrap_or_else(WorkspacePath::root);
+        if let Ok((_, budget)) = self.open_root(&directory) {
+            budget.before_copy(status.len);
+        }
     }
 
     /// Frees space in the trash if the disk of `directory` has less than `bytes` available, and
