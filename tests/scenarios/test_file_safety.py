@@ -191,6 +191,17 @@ class TestUndo:
         assert run.stdout == f"{4 << 20}\n" and "the trash is full" in run.stderr
 
     @pytest.mark.full
+    def test_journal_is_refused_if_its_unsent_database_does_not_fit(self, machine):
+        line = """
+            cd d; head -c 11M /dev/zero > .db; echo 'echo frames > .d${x}b-wal' > s
+            swarm run --once sh s; echo $?; ls -A
+        """
+
+        run = machine.start(line, mounts=SMALL_DISK).wait()
+        assert "cannot be copied to the trash" in run.stderr, str(run)
+        assert not run.stdout.startswith("0") and "-wal" not in run.stdout
+
+    @pytest.mark.full
     def test_file_that_the_user_took_from_the_trash_evicts_nothing(self, machine):
         line = """
             set -e; cd d; echo old > a; head -c 8M /dev/zero > b; head -c 3M /dev/zero > c

@@ -72,6 +72,9 @@ pub(super) struct TaskPlan {
     pub(super) late_placements: Vec<PlacementStep>,
     /// Parents come before their children, and are processed after them.
     pub(super) metadata: Vec<MetadataStep>,
+    /// The files beside the plan's journals, or these themselves, whose content the swarm lacks.
+    #[serde(default)]
+    pub(super) unsent_databases: Vec<WorkspacePath>,
     /// For each temporary hard link, the file from which it was made.
     pub(super) link_sources: Vec<(WorkspacePath, WorkspacePath)>,
     /// The hash of each other temporary file, by which an undo tells it from a later edit.
@@ -167,6 +170,7 @@ impl TaskPlan {
             removals: Vec::new(),
             late_placements: Vec::new(),
             metadata: Vec::new(),
+            unsent_databases: Vec::new(),
             link_sources: Vec::new(),
             content_hashes: BTreeMap::new(),
             removed_shared_file: None,

@@ -3,6 +3,7 @@
 //! See also: `policy` refuses a result that would separate the two.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
 
@@ -12,6 +13,7 @@ use super::{ApplyError, ChangeApplier};
 use crate::files::compound::{
     database_companions, database_of_journal, is_hot_journal, journal_of_index,
 };
+use crate::files::trash::KeepError;
 use crate::files::trash::log::{OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind};
 
@@ -155,11 +157,17 @@ impl ChangeApplier {
         }
         let file = ObsoleteFile {
             status,
-            is_only_copy: false,
+            is_only_copy: status.len > 0 && plan.unsent_databases.contains(path),
         };
         match self.copy_original(context, path, &file, status) {
             Ok(original) if matches!(original.fate, OriginalFate::Kept(_)) => {
                 self.log(context, path, RecordedChange::Journaled(original))
+            }
+            Err(cause) if file.is_only_copy && !matches!(cause, KeepError::Edited) => {
+                Err(ApplyError::DatabaseNotKept {
+                    path: path.clone(),
+                    source: io::Error::other(cause),
+                })
             }
             // The user has been warned.
             _ => Ok(()),

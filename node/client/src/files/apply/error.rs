@@ -31,6 +31,13 @@ pub enum ApplyError {
     },
     #[error("the database journal `{journal}` has changed while the delivery was interrupted")]
     DatabaseInUse { journal: WorkspacePath },
+    #[error(
+        "a task's journal would change the database file `{path}`, which was not sent and cannot be copied to the trash"
+    )]
+    DatabaseNotKept {
+        path: WorkspacePath,
+        source: io::Error,
+    },
     #[error("cannot write the task's files to disk")]
     Sync(#[source] io::Error),
 }
@@ -43,6 +50,9 @@ impl ApplyError {
             Self::Undone => "add `--redo` to `swarm attach` to apply them anyway",
             Self::DatabaseInUse { .. } => {
                 "let a program open the database and close it, which merges its journal, and run `swarm attach`"
+            }
+            Self::DatabaseNotKept { .. } => {
+                "deliver elsewhere with `swarm attach --to DIR`, or run again with `--no-trash`"
             }
             Self::ReadArchive(_) => "run `swarm attach` to try again",
             Self::ArchiveLength => "the node that ran the task is faulty; run the command again",

@@ -274,6 +274,7 @@ impl TaskPlanner<'_> {
         let accepted = || changes.iter().flatten();
         for change in accepted() {
             self.note_link_source(change)?;
+            self.note_unsent_database(change);
         }
         for (reported, change) in self.result.report.changes.iter().zip(changes) {
             let mut content = content.take(reported.content_len());
@@ -330,6 +331,22 @@ impl TaskPlanner<'_> {
             });
         }
         Ok(())
+    }
+
+    /// The next program that opens a database merges a task's journal into it, which is an overwrite.
+    fn note_unsent_database(&mut self, change: &AcceptedChange<'_>) {
+        let (reported, local) = (&change.change.path, &change.target);
+        let Some(database) = database_of_journal(reported).zip(database_of_journal(local)) else {
+            return;
+        };
+        for (reported, local) in [database, (reported.clone(), local.clone())] {
+            let entry = self.manifest.entry(self.result.task, &reported);
+            let is_sent = entry.is_some_and(|it| !FileVersion::of(it).is_stamped());
+            let is_from_task = entry.is_none() && self.earlier_claim(&local).is_some();
+            if !is_sent && !is_from_task {
+                self.plan.unsent_databases.push(local);
+            }
+        }
     }
 
     /// Renaming a directory needs no permission on those inside it, but a delivery moves each file.
