@@ -191,6 +191,17 @@ class TestUndo:
         assert run.stdout == f"{4 << 20}\n" and "the trash is full" in run.stderr
 
     @pytest.mark.full
+    @pytest.mark.parametrize("mode", ["g+w", "a+rX"])
+    def test_trash_is_private_again_after_a_recursive_chmod(self, machine, mode):
+        line = f"""
+            set -e; cd d; echo old > a; touch c; swarm run --once 'mv a b; rm c'
+            chmod -R {mode} .swarm-trash-*; swarm undo; cat a; stat -c %a .swarm-trash-*
+        """
+
+        run = assert_succeeded(machine.start(line, mounts=SMALL_DISK))
+        assert run.stdout == "old\n700\n"
+
+    @pytest.mark.full
     def test_journal_is_refused_if_its_unsent_database_does_not_fit(self, machine):
         line = """
             cd d; head -c 11M /dev/zero > .db; echo 'echo frames > .d${x}b-wal' > s
@@ -844,7 +855,7 @@ class TestUndo:
 
         machine.succeed("cd /srv/own && swarm run gzip ::: a")
         assert machine.read("thesis") == "years of work\n"
-        assert ("private\n" in machine.files(planted).values()) == (mode == "700")
+        assert machine.succeed(f"stat -c %a {planted}").stdout == "700\n"
 
     def test_no_trash_keeps_nothing(self, machine):
         machine.write({"a": "one\n"})

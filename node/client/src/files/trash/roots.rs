@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -479,11 +479,16 @@ fn create_root_in(parent: &Path, main_root: &Path) -> io::Result<PathBuf> {
     Ok(root)
 }
 
-/// Refuses a root that another user has planted in a shared directory, or can write to.
+/// Refuses a root that another user has planted in a shared directory, or can write to. One whose mode a
+/// recursive `chmod` has changed is made private again.
 fn check_root(root: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(root)?;
     let is_writable_by_others = |metadata: &fs::Metadata| metadata.mode() & 0o022 != 0;
-    let is_private = metadata.uid() == geteuid().as_raw() && !is_writable_by_others(&metadata);
+    let is_own = metadata.is_dir() && metadata.uid() == geteuid().as_raw();
+    let is_private = is_own
+        && (metadata.mode() & 0o077 == 0
+            || make_private(root).is_ok()
+            || !is_writable_by_others(&metadata));
     // Some file systems give all files the same owner or mode, which a new private file then has too.
     let is_like_own_file = || {
         let own = tempfile::tempfile_in(root).and_then(|it| it.metadata());
@@ -498,6 +503,24 @@ fn check_root(root: &Path) -> io::Result<()> {
             "another user controls the trash directory",
         )),
     }
+}
+
+/// Closes one of the user's roots to others, unless they have put something among its runs or their sections.
+fn make_private(root: &Path) -> io::Result<()> {
+    let directory = open_without_following(root, OFlags::RDONLY | OFlags::DIRECTORY)?;
+    let former = directory.metadata()?.permissions();
+    directory.set_permissions(fs::Permissions::from_mode(0o700))?;
+    let is_own = |entry: walkdir::Result<walkdir::DirEntry>| {
+        let metadata = entry.and_then(|it| it.metadata());
+        metadata.is_ok_and(|it| it.uid() == geteuid().as_raw())
+    };
+    let mut entries = walkdir::WalkDir::new(root).max_depth(2).into_iter();
+    // Some file systems ignore modes.
+    if directory.metadata()?.mode() & 0o077 == 0 && entries.all(is_own) {
+        return Ok(());
+    }
+    directory.set_permissions(former)?;
+    Err(io::ErrorKind::PermissionDenied.into())
 }
 
 /// Fails if a directory below `path` is a mount point, whose files are not the trash's to delete.
@@ -524,8 +547,6 @@ pub(in crate::files) fn is_mount_point(directory: &Path) -> bool {
 
 /// Like [`fs::remove_dir_all`], but also for caches with read-only directories, such as Go's.
 fn remove_tree(path: &Path) -> io::Result<()> {
-    use std::os::unix::fs::PermissionsExt as _;
-
     check_has_no_mount(path)?;
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
