@@ -31,13 +31,7 @@ pub(super) struct OnDemandKeeper<'a> {
     state_directory: &'a Path,
     /// For the moved entries and the directories around them, whether they are private.
     private_sources: HashMap<WorkspacePath, bool>,
-    /// What the changes remove, by which a directory's move is told from that of some of its files.
-    removed_paths: HashSet<WorkspacePath>,
     kept: HashSet<WorkspacePath>,
-    /// The new names of the files in each private directory that seems to be renamed as a whole.
-    renamed_directories: HashMap<WorkspacePath, Vec<WorkspacePath>>,
-    /// The new names of the moved files that are not private.
-    public_arrivals: Vec<WorkspacePath>,
     /// The files that return from the trash to a path which git ignores, as long as its patterns stay.
     restored_ignored_files: Vec<WorkspacePath>,
     changes_git_rules: bool,
@@ -52,15 +46,8 @@ pub(super) struct OnDemandKeeper<'a> {
 }
 
 impl<'a> OnDemandKeeper<'a> {
-    pub(super) fn new(
-        selector: &'a mut FileSelector,
-        trash_root: &'a Path,
-        removed_paths: HashSet<WorkspacePath>,
-    ) -> Self {
-        Self {
-            removed_paths,
-            ..Self::with_state_directory(selector, trash_root.parent().unwrap_or(trash_root))
-        }
+    pub(super) fn new(selector: &'a mut FileSelector, trash_root: &'a Path) -> Self {
+        Self::with_state_directory(selector, trash_root.parent().unwrap_or(trash_root))
     }
 
     pub(super) fn with_state_directory(
@@ -71,10 +58,7 @@ impl<'a> OnDemandKeeper<'a> {
             selector,
             state_directory,
             private_sources: HashMap::new(),
-            removed_paths: HashSet::new(),
             kept: HashSet::new(),
-            renamed_directories: HashMap::new(),
-            public_arrivals: Vec::new(),
             restored_ignored_files: Vec::new(),
             changes_git_rules: false,
             moved_inode_count: 0,
@@ -97,13 +81,11 @@ impl<'a> OnDemandKeeper<'a> {
             let is_private = self.is_private_source(&old, is_directory);
             let new = counterparts[counterparts.len() - 1].clone();
             let keeps_name = old.file_name() == new.file_name();
-            if is_private && (keeps_name || self.removed_paths.contains(&old)) {
+            if is_private && keeps_name && !as_std_path(&new).exists() {
+                // It is as private as before, and may have as many files as `node_modules`.
                 self.keep(&new);
-                let files = self.renamed_directories.entry(new.clone()).or_default();
-                files.push(path.clone());
             } else if is_private {
-                // Nothing tells the user not to start a job in the new directory, whose own record
-                // then does not apply.
+                // A job may start in the new directory, whose own record then does not apply.
                 counterparts.iter().for_each(|it| self.keep(it));
             }
             let new_parent = new
@@ -112,9 +94,8 @@ impl<'a> OnDemandKeeper<'a> {
             counterparts.extend(new_parent);
             is_public &= !is_private;
         }
-        if is_public {
-            self.public_arrivals.push(path.clone());
-        } else if self.moved_inode_count < MOVED_INODES_MAX
+        if !is_public
+            && self.moved_inode_count < MOVED_INODES_MAX
             && path.parent().is_some_and(|it| !as_std_path(&it).exists())
             && let Ok(file) = as_std_path(source).symlink_metadata()
             && file.is_file()
@@ -322,12 +303,6 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// The warning if something could not be recorded. A full disk must not prevent an undo.
     pub(super) fn finish(mut self) -> Option<String> {
-        // A directory that also gets ordinary files is no renamed one, and tasks will ask for it.
-        let arrivals = std::mem::take(&mut self.public_arrivals);
-        for directory in arrivals.iter().flat_map(WorkspacePath::ancestors) {
-            let files = self.renamed_directories.remove(&directory);
-            files.iter().flatten().for_each(|it| self.keep(it));
-        }
         if self.changes_git_rules {
             for path in std::mem::take(&mut self.restored_ignored_files) {
                 self.keep(&path);

@@ -169,9 +169,7 @@ impl ChangeApplier {
             .flatten()
             .filter(|it| it.change.kind == FileChangeKind::Remove);
         let removed = BTreeSet::from_iter(removals.map(|it| &it.change.path));
-        let removed_paths = removed.iter().copied().cloned().collect();
-        let mut keeper =
-            OnDemandKeeper::new(&mut self.workspace_selector, &trash_root, removed_paths);
+        let mut keeper = OnDemandKeeper::new(&mut self.workspace_selector, &trash_root);
         let mut names = BTreeMap::<_, Vec<_>>::new();
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);

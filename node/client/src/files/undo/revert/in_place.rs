@@ -2,7 +2,7 @@
 //!
 //! Invariant: the bytes that a task wrote are on some disk before they are cut off.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
@@ -226,7 +226,7 @@ impl RunReverter<'_> {
         is_private: bool,
     ) -> io::Result<()> {
         let mut selector = FileSelector::without_project();
-        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root(), HashSet::new());
+        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root());
         keeper.before_restoring_in_place(path, &file.metadata()?, is_private);
         self.report.warnings.extend(keeper.finish());
         Ok(())

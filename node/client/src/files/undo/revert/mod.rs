@@ -294,8 +294,7 @@ impl<'a> RunReverter<'a> {
 
     fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
         let mut selector = FileSelector::for_ignore_files(&self.run_directory);
-        let removed_paths = self.index.created_paths.iter().copied().cloned().collect();
-        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root(), removed_paths);
+        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root());
         for PendingChange {
             path,
             change,
