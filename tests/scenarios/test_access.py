@@ -178,15 +178,6 @@ class TestMissesInTheProject:
         assert "d/a (1B)" in sent and "notes (1B)" not in sent, sent
 
     @pytest.mark.full
-    def test_record_that_is_in_use_does_not_expire(self, machine):
-        machine.write({".notes": "1", "a": "1"})
-        machine.succeed("swarm run --once mv .notes notes")
-        machine.succeed("touch -d '91 days ago' ~/.local/state/swarm/on-demand/*")
-
-        machine.succeed("swarm run wc ::: a")
-        assert sent_files(machine, "wc ::: a") == {"a"}
-
-    @pytest.mark.full
     def test_file_stays_on_demand_for_a_job_in_its_new_directory(self, machine):
         machine.write({".gitignore": "private/\n", "private/notes": "1"})
         machine.succeed(

@@ -3258,6 +3258,21 @@ class TestLaterRuns:
         run = machine.succeed("swarm run --with /srv/t --once ./s")
         assert run.stdout == "public\n" and "`/srv/t/a`" in run.stderr
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "later",
+        [
+            "cd all; sed -i s/x/y/ secret",
+            "touch -d '1 year ago' ~/.local/state/swarm/on-demand*/*; mkdir ../o; (cd ../o; swarm run true ::: 1)",
+        ],
+    )
+    def test_files_from_a_hidden_directory_stay_on_demand(self, machine, later):
+        machine.write({".p/secret": "1", "s": "mkdir all; mv .p/* all; rmdir .p"})
+        machine.succeed("swarm run --once sh s; echo 1 | tee plain all/plain")
+
+        sent = machine.succeed(f"{later}; swarm run --dry-run true ::: 1").stderr
+        assert "plain (2B)" in sent and "secret (1B)" not in sent, sent
+
     def test_run_inside_the_trash_does_not_send_it(self, machine):
         machine.write({".swarm-trash-0/run/salaries": "1", "other/run/salaries": "1"})
 

@@ -25,6 +25,8 @@ use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 
 /// How long a submission is remembered: three times as long as results are kept by default.
 const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+/// How many records of each kind that protect files are kept beyond that. A project may rest for years.
+const PROTECTIVE_RECORDS_MAX: usize = 10_000;
 /// The subdirectory with one file for each submission.
 const RECORDS_DIRECTORY: &str = "submitted";
 const TRASH_DIRECTORY: &str = "trash";
@@ -110,11 +112,15 @@ impl LocalRunState {
         };
         write().map_err(|error| state_error(&records, &error))?;
         remove_expired_records(&records);
-        remove_expired_records(&self.directory.join(DELIVERED_LINKS_DIRECTORY));
-        remove_expired_records(&self.directory.join(DELIVERED_SCRIPTS_DIRECTORY));
         remove_expired_records(&self.directory.join(FORMER_PATTERNS_DIRECTORY));
-        remove_expired_records(&self.directory.join(ON_DEMAND_DIRECTORY));
-        remove_expired_records(&self.directory.join(ON_DEMAND_INODES_DIRECTORY));
+        for name in [
+            DELIVERED_LINKS_DIRECTORY,
+            DELIVERED_SCRIPTS_DIRECTORY,
+            ON_DEMAND_DIRECTORY,
+            ON_DEMAND_INODES_DIRECTORY,
+        ] {
+            remove_surplus_records(&self.directory.join(name), PROTECTIVE_RECORDS_MAX);
+        }
         Ok(())
     }
 
@@ -165,9 +171,8 @@ fn directory_identity(job: &WorkspaceJob) -> io::Result<String> {
     Ok(format!("{} {}\n", metadata.dev(), metadata.ino()))
 }
 
-/// Creates the state directory. Falls back to a temporary directory for a user without a writable
-/// home directory.
-/// The directory in which the client keeps its records, which is created if it is missing.
+/// The directory in which the client keeps its records, which is created if it is missing. It is a
+/// temporary one for a user without a writable home directory.
 ///
 /// # Errors
 ///
@@ -177,11 +182,23 @@ pub fn state_directory() -> Result<PathBuf, ApiError> {
 }
 
 pub(super) fn remove_expired_records(directory: &Path) {
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let modified = entry.metadata().and_then(|metadata| metadata.modified());
-        if modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > RECORD_LIFETIME)) {
-            let _retried_by_the_next_run = fs::remove_file(entry.path());
-        }
+    remove_surplus_records(directory, 0);
+}
+
+/// Removes the expired records, apart from the `kept_count` that were used last.
+fn remove_surplus_records(directory: &Path, kept_count: usize) {
+    let entries = Vec::from_iter(fs::read_dir(directory).into_iter().flatten().flatten());
+    if entries.len() <= kept_count {
+        return;
+    }
+    let with_age = |entry: &fs::DirEntry| {
+        let age = entry.metadata().ok()?.modified().ok()?.elapsed().ok()?;
+        (age > RECORD_LIFETIME).then(|| (age, entry.path()))
+    };
+    let mut expired = Vec::from_iter(entries.iter().filter_map(with_age));
+    expired.sort_unstable();
+    for (_, record) in expired.iter().skip(kept_count) {
+        let _retried_by_the_next_run = fs::remove_file(record);
     }
 }
 
@@ -189,4 +206,25 @@ pub(super) fn state_error(path: &Path, error: &io::Error) -> ApiError {
     let context = format!("cannot keep the state of the run in `{}`", path.display());
     ApiError::with_cause(ErrorCode::Failed, &context, error)
         .hint("set `XDG_STATE_HOME` to a writable directory")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn only_the_oldest_expired_records_are_surplus() {
+        let directory = tempfile::tempdir().unwrap();
+        for lifetimes in [0, 2, 3, 4] {
+            let record = fs::File::create(directory.path().join(lifetimes.to_string())).unwrap();
+            let last_use = SystemTime::now() - RECORD_LIFETIME * lifetimes;
+            record.set_modified(last_use).unwrap();
+        }
+
+        remove_surplus_records(directory.path(), 2);
+        let exists = ["0", "2", "3", "4"].map(|it| directory.path().join(it).exists());
+        assert_eq!(exists, [true, true, true, false]);
+    }
 }
