@@ -90,6 +90,14 @@ pub(crate) fn inode_identity(file: &fs::Metadata) -> String {
     format!("{}-{qualifier}", file.ino())
 }
 
+/// The names for the records of a directory. The one by path outlasts its replacement, and the one by inode,
+/// if it exists, its renaming.
+pub(crate) fn directory_keys(directory: &Path) -> Vec<String> {
+    let by_path = blake3::hash(directory.as_os_str().as_encoded_bytes()).to_string();
+    let by_inode = directory.metadata().map(|it| inode_identity(&it));
+    [by_path].into_iter().chain(by_inode).collect()
+}
+
 /// Marks a record as used, since the files that it is about may well outlive it.
 pub(crate) fn postpone_expiry(record: &Path) {
     let now = std::time::SystemTime::now();

@@ -17,7 +17,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::{
     can_be_project, is_installed_program, is_public_system_path, links_on_the_way, local_path,
 };
-use crate::state::{inode_identity, own_state_directories, postpone_expiry, sync_record};
+use crate::state::{directory_keys, own_state_directories, postpone_expiry, sync_record};
 
 /// The subdirectory of the state directory that has the records.
 pub const DELIVERED_LINKS_DIRECTORY: &str = "links";
@@ -50,9 +50,7 @@ pub(super) struct DivertedLinkFinder {
 impl DeliveredLinks {
     /// Refers to the record for the canonical directory `project`, which need not exist yet.
     pub fn new(state_directory: &Path, project: &WorkspacePath) -> Self {
-        let by_path = blake3::hash(project.as_bytes()).to_string();
-        let by_inode = local_path(project).metadata().map(|it| inode_identity(&it));
-        let names = [Some(by_path), by_inode.ok()].into_iter().flatten();
+        let names = directory_keys(local_path(project)).into_iter();
         let records = names.map(|name| LinkRecord {
             path: state_directory.join(DELIVERED_LINKS_DIRECTORY).join(name),
             hashes: None,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::local_path;
-use crate::state::{inode_identity, own_state_directories, sync_record};
+use crate::state::{directory_keys, own_state_directories, sync_record};
 
 /// The subdirectory of the state directory that has the records.
 pub const FORMER_PATTERNS_DIRECTORY: &str = "former-patterns";
@@ -66,12 +66,8 @@ impl FormerPatterns {
     }
 }
 
-/// The key by path outlasts the replacement of a directory, and the one by inode its renaming.
+/// The prefixes of the names of a directory's records.
 fn keys_of(directory: &WorkspacePath) -> Vec<String> {
-    let by_path = blake3::hash(directory.as_bytes()).to_string();
-    let by_inode = local_path(directory)
-        .metadata()
-        .map(|it| inode_identity(&it));
-    let keys = [Some(by_path), by_inode.ok()].into_iter().flatten();
+    let keys = directory_keys(local_path(directory)).into_iter();
     keys.map(|it| format!("{it}.")).collect()
 }
