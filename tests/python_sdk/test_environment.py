@@ -228,7 +228,6 @@ def test_environment_is_packed_again_for_a_new_node_or_a_lost_layer(
     prepare()
     pack_requests.clear()
 
-    monkeypatch.setattr(_environment, "CONFIRMATION_TTL_SECONDS", -1)
     environment = prepare()
     assert not pack_requests
     environment.value["layers"].append(f"blake3:{'0' * 64}")

@@ -13,15 +13,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-import math
 import os
 import shutil
 import site
 import sys
 import threading
-import time
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -62,8 +59,6 @@ SYSTEM_PATHS = (
 )
 # A workspace has no files here, so such a module keeps the path of its shipped copy.
 SYSTEM_DIRECTORY = "/usr/"
-# A node retains a blob for longer than this after confirming that it has it.
-CONFIRMATION_TTL_SECONDS = 600
 # The number of environments that a process remembers.
 CACHED_ENVIRONMENTS_MAX = 64
 
@@ -97,29 +92,18 @@ class Environment(NamedTuple):
         return tuple(variant["manifest"] for variant in self.value.get("variants", ()))
 
 
-@dataclass
-class CachedEnvironment:
-    value: dict[str, Any]
-    # The `time.monotonic()` at which the node last confirmed that it has the blobs.
-    confirmed_at: float
-
-    def confirm(self, client: NodeClient) -> bool:
-        """Return whether the node still has the blobs, asking it only now and then."""
-        if time.monotonic() - self.confirmed_at > CONFIRMATION_TTL_SECONDS:
-            manifests = [variant["manifest"] for variant in self.value["variants"]]
-            references = [*manifests, *self.value["layers"]]
-            hashes = [reference.removeprefix("blake3:") for reference in references]
-            if client.missing_blobs(hashes):
-                return False
-            self.confirmed_at = time.monotonic()
-        return True
+def is_stored(value: dict[str, Any], client: NodeClient) -> bool:
+    """Return whether the node has an environment's blobs, which `swarm rm` may have deleted."""
+    manifests = [variant["manifest"] for variant in value["variants"]]
+    references = [*manifests, *value["layers"]]
+    return not client.missing_blobs([it.removeprefix("blake3:") for it in references])
 
 
 class EnvironmentCache:
     """Packed environments. Packing takes far longer than submitting a job."""
 
     def __init__(self) -> None:
-        self.entries: dict[Hashable, CachedEnvironment] = {}
+        self.entries: dict[Hashable, dict[str, Any]] = {}
         self.renew_lock()
         # A fork has no thread that could release the lock.
         os.register_at_fork(after_in_child=self.renew_lock)
@@ -129,19 +113,13 @@ class EnvironmentCache:
         self.lock = threading.Lock()
 
     def get(self, key: Hashable, client: NodeClient) -> dict[str, Any] | None:
-        entry = self.entries.get(key)
-        return entry.value if entry and entry.confirm(client) else None
+        value = self.entries.get(key)
+        return value if value and is_stored(value, client) else None
 
     def put(self, key: Hashable, value: dict[str, Any]) -> None:
-        self.entries[key] = CachedEnvironment(value, time.monotonic())
+        self.entries[key] = value
         if len(self.entries) > CACHED_ENVIRONMENTS_MAX:
             del self.entries[next(iter(self.entries))]
-
-    def expire(self) -> None:
-        """Ask the node again before reusing any environment."""
-        with self.lock:
-            for entry in self.entries.values():
-                entry.confirmed_at = -math.inf
 
 
 cache = EnvironmentCache()

@@ -205,8 +205,6 @@ class JobSubmitter:
         try:
             job_id, full_id = self._post(definition, files, workspace.attachments)
         except RequestRejectedError as error:
-            # A node with a full disk deletes unused layers early.
-            _environment.cache.expire()
             raise explain_rejection(error) from None
         placement = (environment.id, repr(self.options.task_keys()))
         job = RemoteJob(
