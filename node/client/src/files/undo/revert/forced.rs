@@ -88,7 +88,10 @@ impl RunReverter<'_> {
                 1 => "",
                 _ => ", with its other hard links",
             };
-            let warning = format!("what was at `{path}` is kept as `{beside}`{links}");
+            let warning = match self.is_dry_run() {
+                true => format!("what is at `{path}` would be kept as `{beside}`{links}"),
+                false => format!("what was at `{path}` is kept as `{beside}`{links}"),
+            };
             self.report.warnings.push(warning);
         }
         self.restore(&source, path, old)
