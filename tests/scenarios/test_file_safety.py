@@ -98,6 +98,25 @@ class TestUndo:
         "change",
         [
             "mv rules .swarmignore; rm d/pay",
+            "ln -sf rules .swarmignore; rm d/pay",
+            "rm d/pay; ln -s nowhere d/.swarmignore",
+            "rm .swarmignore d/pay",
+        ],
+    )
+    def test_excluded_file_returns_with_its_patterns(self, machine, change):
+        machine.write({".swarmignore": "pay\n", "rules": "x\n", "d/pay": "1"})
+        machine.write({"change": change})
+        listing = "find . -printf '%p %y %s %T@\\n' | sort"
+        before = machine.succeed(listing).stdout
+
+        machine.succeed("swarm run --once sh change .swarmignore && swarm undo")
+        assert machine.succeed(listing).stdout == before
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "mv rules .swarmignore; rm d/pay",
             "rm d/pay; ln -s nowhere d/.swarmignore",
         ],
     )

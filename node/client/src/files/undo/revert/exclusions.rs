@@ -14,7 +14,9 @@ use swarm_workspace::selector::{
 use walkdir::{DirEntry, WalkDir};
 
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash};
-use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
+use crate::files::trash::log::{
+    LogEntry, Original, OriginalFate, RecordedChange, TaskResultId, UndoRecord,
+};
 use crate::files::trash::{hash_excluded_entries, hash_ignore_file, hash_stamps};
 use crate::files::tree::{
     FileStatus, LocalFileKind, as_std_path, is_on_emulated_file_system, to_workspace_path,
@@ -46,7 +48,7 @@ impl RunReverter<'_> {
         ignore_files.filter_map(WorkspacePath::parent).collect()
     }
 
-    /// If `change` has taken an excluded file away, first reverses what its delivery has written to the
+    /// If `change` has taken an excluded file away, first reverses what its delivery has put into the
     /// ignore files around it. Whether it can go back depends on the rules that remain.
     ///
     /// `rule_changes` has the pending changes to ignore files, in order, and loses those that are
@@ -65,9 +67,7 @@ impl RunReverter<'_> {
                 .rposition(|it| it.path.parent().as_ref() == Some(&directory))
             {
                 let rules = rule_changes[position];
-                let is_edit = rules.delivery == change.delivery
-                    && (rules.change.writes_content()
-                        || matches!(rules.change, RecordedChange::Metadata { .. }));
+                let is_edit = rules.delivery == change.delivery && rules.edits_rules(change.task);
                 // After a failure, its own turn reports the reason.
                 if !is_edit || self.revert(rules).is_err() {
                     break;
@@ -352,6 +352,24 @@ impl RunReverter<'_> {
         path.ancestors()
             .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
             .any(|it| self.is_simulated(&it))
+    }
+}
+
+impl PendingChange<'_> {
+    /// Whether a change to an ignore file can be reversed ahead of its turn, during that of `current_task`.
+    fn edits_rules(&self, current_task: TaskResultId) -> bool {
+        match self.change {
+            RecordedChange::Metadata { .. } => true,
+            change if change.writes_content() => true,
+            // It may be a moved file, which has its link in the trash only during the turn of its task.
+            RecordedChange::Placed { new, old, .. } if self.task == current_task => {
+                let replaces_rules = old
+                    .as_ref()
+                    .is_some_and(|it| matches!(it.fate, OriginalFate::Kept(_)));
+                replaces_rules || (old.is_none() && new.kind == LocalFileKind::Symlink)
+            }
+            _ => false,
+        }
     }
 }
 
