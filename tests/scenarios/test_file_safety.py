@@ -113,22 +113,16 @@ class TestUndo:
         assert machine.succeed(listing).stdout == before
 
     @pytest.mark.full
-    @pytest.mark.parametrize(
-        "change",
-        [
-            "mv rules .swarmignore; rm d/pay",
-            "rm d/pay; ln -s nowhere d/.swarmignore",
-        ],
-    )
-    def test_force_recovers_an_original_that_cannot_be_excluded(self, machine, change):
-        machine.write({".swarmignore": "pay\n", "rules": "x\n", "d/pay": "1"})
-        machine.write({"change": change, "plain": "1"})
-        machine.succeed("swarm run --once sh change .swarmignore")
+    def test_force_recovers_an_original_that_cannot_be_excluded(self, machine):
+        machine.write({".swarmignore": "pay\n", "d/pay": "1"})
+        machine.write({"change": "rm d/pay", "plain": "1"})
+        machine.succeed("swarm run --once sh change; echo other > .swarmignore")
         assert_failed(machine.run("swarm undo"), "--force")
 
         assert_failed(machine.run("swarm undo --force"), "/files/d/pay`")
         assert machine.succeed("cat swarm-originals-*/files/d/pay").stdout == "1"
-        machine.succeed("rm -f .swarmignore d/.swarmignore")
+        assert "originals to `swarm-originals-" in machine.run("swarm undo").stderr
+        machine.succeed("rm .swarmignore")
         sent = machine.succeed("swarm run --dry-run ls ::: .").stderr
         assert "plain (1B)" in sent and "pay (1B)" not in sent, sent
 

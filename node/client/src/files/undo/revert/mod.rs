@@ -196,6 +196,7 @@ impl<'a> RunReverter<'a> {
     /// Fails only if the log cannot be written.
     pub(super) fn run(mut self, is_forced: bool) -> io::Result<UndoReport> {
         self.repeat_warnings_about_edits();
+        self.report_earlier_recovery();
         let log_time = FileStatus::from_stat(&rustix::fs::fstat(&self.log.file)?).modified;
         let mut changes = pending_changes(self.entries, log_time);
         self.skip_unmounted_disks(&changes);

@@ -4,7 +4,7 @@
 //! Invariant: that directory is private and excluded, and keeps the relative paths, so that a database stays
 //! with its journal.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Write as _};
 
 use rustix::fs::Access;
@@ -12,7 +12,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::IGNORE_FILE_NAME;
 
 use super::{PendingChange, RunReverter, SkipReason};
-use crate::files::trash::log::{LogEntry, RecordState};
+use crate::files::trash::log::{LogEntry, RecordState, UndoRecord};
 use crate::files::tree::{as_std_path, to_workspace_path};
 
 /// Starts the name of the directory, which ends with the id of a job.
@@ -54,6 +54,30 @@ impl RunReverter<'_> {
             }
         }
         Ok(locations)
+    }
+
+    /// Names the directories that an earlier undo has filled. It may have been killed before it could.
+    pub(super) fn report_earlier_recovery(&mut self) {
+        let name = self.recovery_directory_name();
+        let changed = self.entries.iter().filter_map(|entry| match &entry.record {
+            UndoRecord::Change { path, .. } => path.parent(),
+            _ => None,
+        });
+        let changed = BTreeSet::from_iter(changed);
+        let parents = BTreeSet::from_iter(changed.iter().flat_map(WorkspacePath::ancestors));
+        for directory in parents.iter().flat_map(|it| it.join(name.as_bytes())) {
+            if as_std_path(&directory).is_dir() {
+                let directory = directory.display_from(&self.base);
+                let warning = format!("an earlier undo has moved originals to `{directory}`");
+                self.report.warnings.push(warning);
+            }
+        }
+    }
+
+    fn recovery_directory_name(&self) -> String {
+        let first_delivery = self.entries.iter().find_map(LogEntry::delivery);
+        let job = first_delivery.map_or("", |it| &it.job.id);
+        format!("{RECOVERY_DIRECTORY_PREFIX}{job}")
     }
 
     /// `directories` has those that have been created, by their parents.
@@ -120,9 +144,7 @@ impl RunReverter<'_> {
 
     /// Uses that of an interrupted undo again, which may have the other half of a database.
     fn create_recovery_directory(&mut self, parent: &WorkspacePath) -> io::Result<WorkspacePath> {
-        let first_delivery = self.entries.iter().find_map(LogEntry::delivery);
-        let job = first_delivery.map_or("", |it| &it.job.id);
-        let name = format!("{RECOVERY_DIRECTORY_PREFIX}{job}");
+        let name = self.recovery_directory_name();
         let preferred = parent.join(name.as_bytes()).map_err(io::Error::other)?;
         let ignore_file = as_std_path(&preferred).join(IGNORE_FILE_NAME);
         if self
