@@ -1220,11 +1220,14 @@ class TestSharedFiles:
         assert_failed(machine.run("swarm run ./tidy ::: rm"), "refused")
         machine.succeed("swarm run --with gzip ./tidy ::: gzip")
 
-    @pytest.mark.parametrize("name", ["notes.txt.old", "january.gz"])
+    @pytest.mark.parametrize(
+        "parent, name",
+        [("~", "notes.txt.old"), ("~", "january.gz"), ("/var/tmp", "notes.txt.gz")],
+    )
     def test_file_stays_if_its_archive_is_discarded_beside_another_output(
-        self, machine, name
+        self, machine, parent, name
     ):
-        archive = f"mkdir ~/.attic; wc $1 > $1.size; gzip < $1 > ~/.attic/$(echo {name}); rm $1"
+        archive = f"d={parent}/.attic; mkdir $d; wc $1 > $1.size; gzip < $1 > $d/$(echo {name}); rm $1"
         machine.write({"notes.txt": "1", "archive": script(archive)})
 
         assert_failed(

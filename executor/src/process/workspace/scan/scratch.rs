@@ -110,11 +110,11 @@ impl WorkspaceScanner<'_> {
         displaced: &HashMap<u64, Vec<DisplacedFile>>,
         scratch_files: &[(WorkspacePath, EntryStatus)],
     ) {
-        // What is left in `/tmp` is more often an intermediate file, and a file with an unrelated
-        // name is a program's state. Both get only a warning.
+        // What is left in `/tmp` is more often an intermediate file, unless it is an archive, and a file
+        // with an unrelated name is a program's state. Both get only a warning.
         let discarded = self.tree.find_discarded_file(&[], &[]);
         let may_lose_result = discarded.as_ref().is_some_and(|it| {
-            !is_temporary(it)
+            (is_archive(it) || !is_temporary(it))
                 && displaced
                     .values()
                     .flatten()
@@ -278,10 +278,12 @@ impl WorkspaceScanner<'_> {
 
 /// Whether its name suggests that a new `file` has the content of `source`.
 fn may_contain(file: &WorkspacePath, source: &WorkspacePath) -> bool {
-    is_named_after(file, source)
-        || ARCHIVE_SUFFIXES
-            .iter()
-            .any(|it| file.as_bytes().ends_with(it.as_bytes()))
+    is_named_after(file, source) || is_archive(file)
+}
+
+fn is_archive(path: &WorkspacePath) -> bool {
+    let has_suffix = |suffix: &&str| path.as_bytes().ends_with(suffix.as_bytes());
+    ARCHIVE_SUFFIXES.iter().any(has_suffix)
 }
 
 fn is_temporary(path: &WorkspacePath) -> bool {
