@@ -799,6 +799,17 @@ class TestStateOfTheMachine:
         run = machine.run("flock job.lock swarm run --once ./once.sh")
         assert_failed(run, "a process on this machine holds that lock")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("directive", ["%u", "%-8G", "%s"])
+    def test_printed_owner_of_another_users_file_is_reported(self, machine, directive):
+        if os.geteuid() != 0:
+            skip_missing("a file of another user", "needs root")
+        machine.write({"d/a": "1"})
+        os.chown(machine.path("d/a"), 4321, 4321)
+
+        run = machine.succeed(f"swarm run \"find {{}} -printf '%p {directive}'\" ::: d")
+        assert ("`d/a`" in run.stderr) == (directive != "%s"), str(run)
+
     @pytest.mark.parametrize("test", ["-atime +30", "-ctime +30", "-links +1"])
     def test_metadata_that_is_not_sent_removes_no_file(self, machine, test):
         prune = f"find d -type f {test} -delete"

@@ -72,12 +72,20 @@ fn of_find(call: &StoppedCall) -> UnsentMetadata {
         }
         b"-inum" | b"-links" | b"-samefile" => UnsentMetadata::LINK_COUNT,
         b"-fstype" | b"-mount" | b"-xdev" => UnsentMetadata::DEVICE,
+        // A format of `-printf`. A name with such a directive only costs a comparison of owners.
+        _ if word.split(|byte| *byte == b'%').skip(1).any(prints_owner) => UnsentMetadata::OWNER,
         _ => UnsentMetadata::empty(),
     };
     call.command_line()
         .split(|byte| *byte == 0)
         .map(of_test)
         .collect()
+}
+
+/// Whether the directive of `find -printf` that starts after a `%` is for the user or the group.
+fn prints_owner(directive: &[u8]) -> bool {
+    let letter = directive.iter().find(|it| !b"-+#. 0123456789".contains(it));
+    letter.is_some_and(|it| b"uUgG".contains(it))
 }
 
 /// What reading the file at `path` uses. Most git commands refresh the index before they rely on it.
