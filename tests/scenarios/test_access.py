@@ -945,7 +945,14 @@ class TestWithheldVariables:
         assert machine.read("DEV") == "1"
 
     @pytest.mark.parametrize(
-        "text", ["a=${END_TOKEN}", ".[env.END_TOKEN]", "END_TOKEN=$END_TOKENS"]
+        "text",
+        [
+            "a=${END_TOKEN}",
+            ".[env.END_TOKEN]",
+            "a=@END_TOKEN@",
+            "a={{ END_TOKEN }}",
+            "END_TOKEN=$END_TOKENS",
+        ],
     )
     def test_template_gets_a_warning(self, machine, text):
         machine.write({"a.in": text})

@@ -231,17 +231,10 @@ impl WorkspacePlanner<'_> {
         }
         let text = fs::read_to_string(local_path(&input.path)).unwrap_or_default();
         let user = format!("`{}`", input.path.display_from(&self.working_directory));
-        for prefix in ["$", "${", "env.", "ENV.", "env:"] {
-            for rest in text.split(prefix).skip(1) {
-                let name = rest
-                    .split(|it: char| !it.is_ascii_alphanumeric() && it != '_')
-                    .next();
-                // The items of a job tend to use the same variables.
-                if let Some(name) = name
-                    && self.template_variables.insert(name.to_owned())
-                {
-                    self.warn_about_mentioned_variables(&user, name.as_bytes());
-                }
+        for name in template_names(&text) {
+            // The items of a job tend to use the same variables.
+            if self.template_variables.insert(name.to_owned()) {
+                self.warn_about_mentioned_variables(&user, name.as_bytes());
             }
         }
     }
@@ -258,6 +251,17 @@ impl WorkspacePlanner<'_> {
             }
         }
     }
+}
+
+/// The names that a template, a Makefile or a query may take from the environment, as in `${NAME}`,
+/// `@NAME@`, `{{ NAME }}` and `env.NAME`.
+pub fn template_names(text: &str) -> impl Iterator<Item = &str> {
+    const PREFIXES: [&str; 11] = [
+        "$", "${", "$(", "@", "%", "%(", "{{", "{{ ", "env.", "ENV.", "env:",
+    ];
+    let ends_name = |it: char| !it.is_ascii_alphanumeric() && it != '_';
+    let remainders = PREFIXES.iter().flat_map(|it| text.split(it).skip(1));
+    remainders.filter_map(move |it| it.split(ends_name).next())
 }
 
 /// The first expression in a script that may read file metadata which is not sent, such as `st_ctime`.

@@ -8,7 +8,7 @@ use std::io::Read as _;
 
 use rustix::fs::OFlags;
 use swarm_protocol::workspace::{AccessKinds, WorkspacePath, WorkspaceReport, WorkspaceTask};
-use swarm_workspace::capture::{CaptureError, find_metadata_test};
+use swarm_workspace::capture::{CaptureError, find_metadata_test, template_names};
 
 use super::ChangeApplier;
 use crate::files::tree::as_std_path;
@@ -68,11 +68,12 @@ impl ChangeApplier {
                 self.warnings
                     .push(format!("in `{}`, {error}", self.layout.display(path)));
             }
+            let text = String::from_utf8_lossy(&text);
             let names: Vec<_> = match is_code {
                 true => words(&text).collect(),
-                false => expanded_names(&text).collect(),
+                false => template_names(&text).collect(),
             };
-            for name in names.into_iter().flat_map(str::from_utf8) {
+            for name in names {
                 if manifest.withheld_variables.contains(name)
                     && monitor.reported_names.insert(name.to_owned())
                 {
@@ -84,17 +85,8 @@ impl ChangeApplier {
     }
 }
 
-fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_')
-}
-
-/// The names in `$NAME`, `${NAME}` and `$(NAME)`, as templates and Makefiles have them.
-fn expanded_names(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let expansions = text.split(|byte| *byte == b'$').skip(1);
-    expansions.filter_map(|it| match it {
-        [b'{' | b'(', rest @ ..] => words(rest).next(),
-        _ => words(it).next(),
-    })
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_')
 }
 
 fn has_source_extension(path: &WorkspacePath) -> bool {
