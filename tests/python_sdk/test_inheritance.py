@@ -895,6 +895,9 @@ def test_globals_that_a_fork_would_see_differently_are_reported(
         ("show.register(int, hex)", "show(1)", True),
         ("np.random.seed(1)", "np.random.rand()", True),
         ("np.random.seed(1)", "np.random.default_rng(1).random()", False),
+        ("np.random.seed(1)", "_ or table.sample(3)", True),
+        ("np.random.seed(1)", "_ or table.sample(3, random_state=1)", False),
+        ("np.random.seed(1)", "_ or random.sample(table, 3)", False),
     ],
 )
 @pytest.mark.full
@@ -979,7 +982,8 @@ def test_setup_of_a_library_in_a_helper_module_is_reported(
     tmp_path: Path, initializer: str
 ) -> None:
     (tmp_path / "common.py").write_text(
-        "import calendar\ndef prepare(): calendar.setfirstweekday(6)\n"
+        "import calendar\ndef prepare(): localize()\n"
+        "def localize(): calendar.setfirstweekday(6)\n"
     )
     script = f"""
         import calendar, common, multiprocessing

@@ -59,6 +59,8 @@ HARMLESS_PACKAGES = frozenset(
 UNCOPIED_SETTER = re.compile(
     r"\.(addfont|colormaps\.register|set_epoch|setLoggerClass|setLogRecordFactory)$"
 )
+# The functions of pandas, SciPy and scikit-learn that use NumPy's generator without a `random_state`.
+IMPLICIT_DRAW = re.compile(r"((?<!random)\.sample|\.rvs|train_test_split)$")
 HARMLESS_SETTING = re.compile(
     r"threads|start_method|MAX_IMAGE_PIXELS|LOAD_TRUNCATED", re.IGNORECASE
 )
@@ -132,10 +134,39 @@ def lost_helper_calls(
             or package_of(function) not in own_modules
         ):
             continue
-        for package, target in library_setup_in(function):
+        helpers = with_called_helpers(function, own_modules)
+        for package, target in set().union(*map(library_setup_in, helpers)):
             is_library = package not in {*HARMLESS_PACKAGES, *own_modules, ""}
             if is_library or (package == "numpy" and is_used_seed(target, worker_code)):
                 yield callee
+
+
+def with_called_helpers(
+    function: types.FunctionType, own_modules: frozenset[str]
+) -> set[types.FunctionType]:
+    """Return a function, and those of the user's modules that it calls by name, at any depth."""
+    found, pending = {function}, [function]
+    while pending:
+        caller = pending.pop()
+        calls = (it for it in ast.walk(parse(caller)) if isinstance(it, ast.Call))
+        for callee in (resolve(it.func, caller.__globals__) for it in calls):
+            is_function = type(callee) is types.FunctionType
+            if (
+                is_function
+                and package_of(callee) in own_modules
+                and callee not in found
+            ):
+                found.add(callee)
+                pending.append(callee)
+    return found
+
+
+def parse(function: types.FunctionType) -> ast.Module:
+    """Return the syntax tree of a function, which is empty if it has no source."""
+    try:
+        return ast.parse(textwrap.dedent(inspect.getsource(function)))
+    except (OSError, SyntaxError, TypeError, tokenize.TokenError):
+        return ast.Module([], [])
 
 
 def with_local_imports(tree: ast.AST, namespace: Mapping[str, Any]) -> dict[str, Any]:
@@ -161,10 +192,7 @@ def resolve(node: ast.AST, namespace: Mapping[str, Any]) -> Any:
 
 def library_setup_in(function: types.FunctionType) -> set[tuple[str, str]]:
     """Return the package and the text of each of a function's `setup_targets`."""
-    try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
-    except (OSError, SyntaxError, TypeError, tokenize.TokenError):  # it has no source
-        return set()
+    tree = parse(function)
     namespace = with_local_imports(tree, function.__globals__)
     return {
         (package_of(namespace.get(text.partition(".")[0])), text)
@@ -176,13 +204,18 @@ def library_setup_in(function: types.FunctionType) -> set[tuple[str, str]]:
 def is_used_seed(target: str, worker_code: Iterable[ast.AST]) -> bool:
     """Return whether a function seeds a global generator from which workers draw."""
     module, _, name = target.rpartition(".")
-    return name == "seed" and any(
-        isinstance(it, ast.Attribute)
-        and it.attr.islower()
-        and it.attr != "default_rng"
-        and ast.unparse(it.value) == module
-        for it in worker_code
-    )
+    return name == "seed" and any(draws_from(module, it) for it in worker_code)
+
+
+def draws_from(module: str, node: ast.AST) -> bool:
+    """Return whether some code uses NumPy's global generator, which it knows as `module`."""
+    match node:
+        case ast.Attribute(value=owner, attr=name) if ast.unparse(owner) == module:
+            return name.islower() and name != "default_rng"
+        case ast.Call(func=function, keywords=keywords):
+            is_seeded = any(it.arg == "random_state" for it in keywords)
+            return not is_seeded and bool(IMPLICIT_DRAW.search(ast.unparse(function)))
+    return False
 
 
 def lost_registrations(
