@@ -1384,3 +1384,26 @@ def test_each_worker_fills_the_cache_of_a_decorator(tmp_path: Path) -> None:
             print(*swarm.map(work, ["a"]))
     """
     assert run_script(script, tmp_path).stdout == "False\n"
+
+
+@pytest.mark.full
+def test_members_of_containers_and_origins_of_functions_are_compared(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "german.py").write_text("def fold(text): return text.casefold()\n")
+    (tmp_path / "model.py").write_text(
+        "class Step: \n    def __init__(self): self._mean = 0\n"
+        "STEPS, BY_NAME, SAME = [Step()], dict(a=Step()), [Step()]\n"
+        "def fold(text): return text\n"
+        "def work(text): return fold(text)\n"
+    )
+    script = """
+        import german, model, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            model.STEPS[0]._mean = model.BY_NAME["a"]._mean = 1
+            model.fold = german.fold
+            list(swarm.map(model.work, ["a"]))
+    """
+    reported = re.findall(r"`model\.(\w+)", run_script(script, tmp_path).stderr)
+    assert set(reported) == {"BY_NAME", "STEPS", "fold"}

@@ -136,6 +136,9 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
     state: dict[str, Any] = {}
     for name, value in list(namespace.items()):
         kind = type(value)
+        if with_variables and kind is types.FunctionType:
+            # It may be bound to another module's function of the same name.
+            state[f"{name}{NAME_END}origin"] = value.__module__
         if kind is types.FunctionType and value.__globals__ is namespace:
             state.update(plain_defaults(name, value))
             if with_variables and PRIVATE_NAME.match(name):
@@ -322,7 +325,8 @@ def private_attributes(
     module: types.ModuleType, packages: Container[str]
 ) -> Iterator[tuple[str, Any]]:
     """Yield the private data of the user's classes and objects in a module, by qualified names."""
-    for name, value in list(vars(module).items()):
+    variables = (it for it in list(vars(module).items()) if it[0] != "__builtins__")
+    for name, value in (it for pair in variables for it in with_members(*pair)):
         is_class = issubclass(type(value), type)
         kind = value if is_class else type(value)
         if str(kind.__module__).partition(".")[0] not in packages or issubclass(
@@ -333,6 +337,19 @@ def private_attributes(
         for inner_name, inner in list(attributes.items()):
             if PRIVATE_NAME.match(str(inner_name)) and not callable(inner):
                 yield f"{name}.{inner_name}", inner
+
+
+def with_members(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield a variable, and the items of a small list or table of settings, with their expressions."""
+    yield name, value
+    if type(value) in (list, tuple) and len(value) <= SAMPLE_LENGTH:
+        yield from ((f"{name}[{index}]", it) for index, it in enumerate(list(value)))
+    elif type(value) is dict and len(value) <= SAMPLE_LENGTH:
+        # The keys may be secrets that no call needs.
+        items = (it for it in list(value.items()) if is_setting(it[0]))
+        yield from (
+            (f"{name}{NAME_END}{digest(key, ()).hex()}", it) for key, it in items
+        )
 
 
 def subclass_registries(module: types.ModuleType) -> Iterator[tuple[str, set[str]]]:
