@@ -1407,3 +1407,22 @@ def test_members_of_containers_and_origins_of_functions_are_compared(
     """
     reported = re.findall(r"`model\.(\w+)", run_script(script, tmp_path).stderr)
     assert set(reported) == {"BY_NAME", "STEPS", "fold"}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "expand",
+    ["os.path.expandvars(text)", "string.Template(text).substitute(os.environ)"],
+)
+def test_expanding_a_withheld_variable_fails_the_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expand: str
+) -> None:
+    monkeypatch.setenv("APP_SECRET", "x")
+    script = f"""
+        import os, string
+        def salt(text): return {expand}
+        if __name__ == "__main__":
+            with swarm.Executor() as pool:
+                print(type(pool.submit(salt, "$APP_SECRET").exception()).__name__)
+    """
+    assert run_script(script, tmp_path).stdout == "WorkspaceError\n"

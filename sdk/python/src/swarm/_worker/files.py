@@ -23,6 +23,8 @@ from .._errors import WorkspaceError
 
 # The sandbox's own directories, unless the caller has named a path in them.
 TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")
+# They look variables up on behalf of their callers, as `expandvars` and `Template.substitute` do.
+LOOKUP_MODULES = ("collections", "collections.abc", "os", "posixpath", "string")
 # The queue of each thread of a `ThreadPoolExecutor`, and the function in which it waits.
 POOL_THREAD_QUEUES = concurrent.futures.thread._threads_queues
 POOL_THREAD_LOOP = concurrent.futures.thread._worker.__code__
@@ -368,22 +370,9 @@ def calling_user_code() -> types.CodeType | None:
     Libraries probe for many variables, such as `DISPLAY`, and work without them.
     """
     frame: types.FrameType | None = sys._getframe()
-    while frame and frame.f_globals.get("__name__") in (
-        __name__,
-        "os",
-        "collections.abc",
-    ):
+    while frame and frame.f_globals.get("__name__") in (__name__, *LOOKUP_MODULES):
         frame = frame.f_back
-    return frame.f_code if frame and is_user_code(frame.f_code) else None
-
-
-def is_user_code(code: types.CodeType) -> bool:
-    library_directories = (
-        *_paths.installation_directories(),
-        _wire.PORTABLE_SITE,
-        "<frozen",
-    )
-    return not code.co_filename.startswith(library_directories)
+    return frame.f_code if frame and _paths.is_user_code(frame.f_code) else None
 
 
 def flush_streams() -> None:
