@@ -1410,6 +1410,24 @@ def test_members_of_containers_and_origins_of_functions_are_compared(
 
 
 @pytest.mark.full
+def test_nested_setting_that_changes_after_the_start_of_a_pool_is_reported(
+    tmp_path: Path,
+) -> None:
+    script = """
+        import multiprocessing
+        CONFIG, SAME = dict(model=dict(scale=1)), dict(model=dict(scale=1))
+        def work(): return CONFIG, SAME
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            with swarm.Pool(1) as pool:
+                CONFIG["model"]["scale"] = 2
+                pool.apply(work)
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert re.findall(r"`(\w+)` has changed", stderr) == ["CONFIG"]
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(
     "expand",
     ["os.path.expandvars(text)", "string.Template(text).substitute(os.environ)"],

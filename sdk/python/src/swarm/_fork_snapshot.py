@@ -15,11 +15,13 @@ from typing import Any
 from ._errors import print_message
 from ._main_script import instructions_of, nested_code
 from ._module_state import RECORD_MODULES, attributes_of, digest_deeply
+from ._paths import is_user_code
 from ._string_hashes import has_fixed_seed
 
 SCALAR_TYPES = (bool, bytes, float, int, str, types.NoneType)
 # Only this many items of a container are compared, since that is repeated for each submission.
 SAMPLE_ITEMS_MAX = 32
+NESTING_MAX = 2
 # The functions and methods whose results have the order of their first argument.
 ORDERING_FUNCTIONS = ("enumerate", "fromkeys", "iter", "join", "list", "tuple", "zip")
 # After these, pyplot draws on an empty figure.
@@ -84,7 +86,7 @@ class ForkSnapshot:
                 )
 
 
-def summarize(value: Any) -> tuple[Any, ...]:
+def summarize(value: Any, depth: int = 0) -> tuple[Any, ...]:
     """Return a value's type, length and first scalars, without running any of the user's code."""
     kind = type(value)
     if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
@@ -92,15 +94,22 @@ def summarize(value: Any) -> tuple[Any, ...]:
     pandas = sys.modules.get("pandas")
     if kind in (getattr(pandas, "DataFrame", None), getattr(pandas, "Series", None)):
         return (kind, value.shape, hash(digest_deeply(value.head(SAMPLE_ITEMS_MAX))))
-    if kind.__module__ in RECORD_MODULES:
-        attributes = itertools.islice(attributes_of(value).values(), SAMPLE_ITEMS_MAX)
-        return (kind, *map(scalar_or_type, attributes))
-    if kind not in (dict, list, set, tuple):
+    if kind is dict or kind.__module__ in RECORD_MODULES:
+        table = value if kind is dict else attributes_of(value)
+        sample = list(itertools.islice(table.values(), SAMPLE_ITEMS_MAX))
+        return (kind, len(table), *(summarize_setting(it, depth + 1) for it in sample))
+    if kind not in (list, set, tuple):
         return (scalar_or_type(value),)
-    sample = list(
-        itertools.islice(value.values() if kind is dict else value, SAMPLE_ITEMS_MAX)
-    )
+    sample = list(itertools.islice(value, SAMPLE_ITEMS_MAX))
     return (kind, len(value), *map(scalar_or_type, sample))
+
+
+def summarize_setting(value: Any, depth: int) -> Any:
+    """Like `summarize`, for a value in a table. Settings are often nested."""
+    is_nested = type(value) in (dict, list, set, tuple, types.SimpleNamespace)
+    if is_nested and depth <= NESTING_MAX:
+        return summarize(value, depth)
+    return scalar_or_type(value)
 
 
 def scalar_or_type(value: Any) -> Any:
