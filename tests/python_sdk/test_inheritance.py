@@ -1387,6 +1387,29 @@ def test_each_worker_fills_the_cache_of_a_decorator(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("function", ["table.row", "work"])
+def test_order_of_a_set_in_a_module_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
+) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "random")
+    (tmp_path / "table.py").write_text(
+        "COLUMNS, UNUSED = set('ab'), set('ab')\n"
+        "def row(_): return columns()\n"
+        "def columns(): return list(COLUMNS)\n"
+        "def other(): return list(UNUSED)\n"
+    )
+    script = f"""
+        import multiprocessing, table
+        def work(item): return table.row(item)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            list(swarm.map({function}, [1]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert re.findall(r"the set `(\w+)`", stderr) == ["COLUMNS"]
+
+
+@pytest.mark.full
 def test_members_of_containers_and_origins_of_functions_are_compared(
     tmp_path: Path,
 ) -> None:

@@ -49,15 +49,21 @@ class ForkSnapshot:
                 "hint: pass it as an argument"
             )
 
-    def check_function(self, code: types.CodeType) -> None:
+    def check_function(self, function: types.FunctionType) -> None:
         """Warn once if a function that a call uses relies on other state of the parent."""
-        if code in self._checked_code:
-            return
-        self._checked_code.add(code)
-        if self._has_open_figure:
-            self._check_figure(code)
-        if not has_fixed_seed():
-            self._check_sets(code)
+        pending = [function]
+        while pending:
+            function = pending.pop()
+            code, namespace = function.__code__, function.__globals__
+            is_of_script = namespace is self._namespace
+            if code in self._checked_code or not (is_of_script or is_user_code(code)):
+                continue
+            self._checked_code.add(code)
+            if self._has_open_figure and is_of_script:
+                self._check_figure(code)
+            if not has_fixed_seed():
+                self._check_sets(code, namespace)
+                pending += named_functions(code, namespace)
 
     def _check_figure(self, code: types.CodeType) -> None:
         draws = any(self._namespace.get(it) is self._pyplot for it in code.co_names)
@@ -69,8 +75,8 @@ class ForkSnapshot:
                 "hint: create the figure in the function, or in an `initializer`"
             )
 
-    def _check_sets(self, code: types.CodeType) -> None:
-        for name, value in sorted(dict(iterated_values(code, self._namespace)).items()):
+    def _check_sets(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
+        for name, value in sorted(dict(iterated_values(code, namespace)).items()):
             if is_set_of_strings(value):
                 print_message(
                     f"warning: `{code.co_name}` iterates over the set `{name}`, whose "
@@ -78,7 +84,7 @@ class ForkSnapshot:
                     f"hint: use `sorted({name})`, or start Python with `PYTHONHASHSEED=0`"
                 )
         for name in sorted(set(deduplicated_globals(code))):
-            if {str, bytes} & set(map(type, summarize(self._namespace.get(name)))):
+            if {str, bytes} & set(map(type, summarize(namespace.get(name)))):
                 print_message(
                     f"warning: `{code.co_name}` iterates over `set({name})`, whose "
                     "order differs between workers and your program\n"
@@ -114,6 +120,17 @@ def summarize_setting(value: Any, depth: int) -> Any:
 
 def scalar_or_type(value: Any) -> Any:
     return value if type(value) in SCALAR_TYPES else type(value)
+
+
+def named_functions(
+    code: types.CodeType, namespace: Mapping[str, Any]
+) -> list[types.FunctionType]:
+    """Return the functions that some code refers to as `name` or as `module.name`."""
+    names = {it for block in (code, *nested_code(code)) for it in block.co_names}
+    values = [namespace.get(it) for it in sorted(names)]
+    for module in [it for it in values if type(it) is types.ModuleType]:
+        values += map(vars(module).get, sorted(names))
+    return [it for it in values if type(it) is types.FunctionType]
 
 
 def iterated_values(

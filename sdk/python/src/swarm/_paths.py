@@ -123,3 +123,9 @@ def installation_directories() -> tuple[str, ...]:
         site.getusersitepackages(),
     ]
     return tuple(os.path.join(directory, "") for directory in directories)
+
+
+def is_user_code(code: types.CodeType) -> bool:
+    """Return whether some code belongs neither to Python nor to an installed package."""
+    library_directories = (*installation_directories(), _wire.PORTABLE_SITE, "<frozen")
+    return not code.co_filename.startswith(library_directories)

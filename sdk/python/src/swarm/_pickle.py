@@ -265,6 +265,7 @@ class DependencyPickler(cloudpickle.Pickler):
                 self.output.modules |= required_modules(value)
                 if self.variables:
                     self.variables.add_those_of_callbacks(self.output.modules)
+                    self.variables.check_inherited_state(value)
             if reduced is NotImplemented or not is_referenced:
                 return reduced
         self.definitions[id(value)] = value

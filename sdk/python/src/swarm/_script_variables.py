@@ -120,6 +120,11 @@ class ScriptVariables:
             for callback in callbacks:
                 self.add_those_of(callback)
 
+    def check_inherited_state(self, definition: Any) -> None:
+        """Warn if a function of the user relies on what only a forked worker would have."""
+        if self._fork and type(definition) is types.FunctionType:
+            self._fork.check_function(definition)
+
     def reduce_remaining(self) -> tuple[Any, ...]:
         """Reduce the variables that are known, and then those that their pickles reveal."""
         keys = list(self.keys)[self._pickled_count :]
@@ -184,8 +189,7 @@ class ScriptVariables:
 
     def _add_those_of_function(self, function: types.FunctionType) -> None:
         if function.__globals__ is self.script.namespace:
-            if self._fork:
-                self._fork.check_function(function.__code__)
+            self.check_inherited_state(function)
             needs = needs_of_function(function.__code__)
             self.modules |= needs.modules
             self.constants += [*needs.strings, *wrapped_objects(function)]

@@ -10,7 +10,7 @@ import types
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from .files import is_user_code
+from .._paths import is_user_code
 
 # The live objects whose destructors are skipped.
 copy_ids: set[int] = set()

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from .._errors import WorkspaceError
-from .files import is_user_code
+from .._paths import is_user_code
 
 UNSENT_FIELDS = (
     "st_atime",

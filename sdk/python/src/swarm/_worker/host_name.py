@@ -13,7 +13,7 @@ import socket
 import sys
 import types
 
-from .files import is_user_code
+from .._paths import is_user_code
 
 HOST_NAME_FILE = "/proc/sys/kernel/hostname"
 
