@@ -1415,17 +1415,20 @@ def test_members_of_containers_and_origins_of_functions_are_compared(
 ) -> None:
     (tmp_path / "german.py").write_text("def fold(text): return text.casefold()\n")
     (tmp_path / "model.py").write_text(
-        "class Step: \n    def __init__(self): self._mean = 0\n"
+        "class Step: \n    def __init__(self): self._mean, self._cache = 0, {}\n"
         "STEPS, BY_NAME, SAME = [Step()], dict(a=Step()), [Step()]\n"
         "def fold(text): return text\n"
         "def work(text): return fold(text)\n"
     )
     script = """
         import german, model, multiprocessing
+        def hook(): pass
+        model.hook = hook
         if __name__ == "__main__":
             multiprocessing.set_start_method("fork")
             model.STEPS[0]._mean = model.BY_NAME["a"]._mean = 1
             model.fold = german.fold
+            model.SAME[0]._cache["a"] = 1
             list(swarm.map(model.work, ["a"]))
     """
     reported = re.findall(r"`model\.(\w+)", run_script(script, tmp_path).stderr)

@@ -138,7 +138,8 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
         kind = type(value)
         if with_variables and kind is types.FunctionType:
             # It may be bound to another module's function of the same name.
-            state[f"{name}{NAME_END}origin"] = value.__module__
+            is_of_script = value.__module__ in ("__main__", "__mp_main__")
+            state[f"{name}{NAME_END}origin"] = is_of_script or value.__module__
         if kind is types.FunctionType and value.__globals__ is namespace:
             state.update(plain_defaults(name, value))
             if with_variables and PRIVATE_NAME.match(name):
@@ -335,7 +336,13 @@ def private_attributes(
             continue
         attributes = vars(value) if is_class else attributes_of(value)
         for inner_name, inner in list(attributes.items()):
-            if PRIVATE_NAME.match(str(inner_name)) and not callable(inner):
+            # Each process may use other members of a container, and so fill other caches.
+            is_compared = name in vars(module) or is_plain_data(inner)
+            if (
+                PRIVATE_NAME.match(str(inner_name))
+                and is_compared
+                and not callable(inner)
+            ):
                 yield f"{name}.{inner_name}", inner
 
 
