@@ -32,6 +32,10 @@ pub(super) struct OnDemandKeeper<'a> {
     /// For the moved entries and the directories around them, whether they are private.
     private_sources: HashMap<WorkspacePath, bool>,
     kept: HashSet<WorkspacePath>,
+    /// The new names of the files in each private directory that keeps its name.
+    renamed_directories: HashMap<WorkspacePath, Vec<WorkspacePath>>,
+    /// The new names of the moved files that are not private.
+    public_arrivals: Vec<WorkspacePath>,
     /// The files that return from the trash to a path which git ignores, as long as its patterns stay.
     restored_ignored_files: Vec<WorkspacePath>,
     changes_git_rules: bool,
@@ -59,6 +63,8 @@ impl<'a> OnDemandKeeper<'a> {
             state_directory,
             private_sources: HashMap::new(),
             kept: HashSet::new(),
+            renamed_directories: HashMap::new(),
+            public_arrivals: Vec::new(),
             restored_ignored_files: Vec::new(),
             changes_git_rules: false,
             moved_inode_count: 0,
@@ -84,6 +90,8 @@ impl<'a> OnDemandKeeper<'a> {
             if is_private && keeps_name && !as_std_path(&new).exists() {
                 // It is as private as before, and may have as many files as `node_modules`.
                 self.keep(&new);
+                let files = self.renamed_directories.entry(new.clone()).or_default();
+                files.push(path.clone());
             } else if is_private {
                 // A job may start in the new directory, whose own record then does not apply.
                 counterparts.iter().for_each(|it| self.keep(it));
@@ -94,8 +102,9 @@ impl<'a> OnDemandKeeper<'a> {
             counterparts.extend(new_parent);
             is_public &= !is_private;
         }
-        if !is_public
-            && self.moved_inode_count < MOVED_INODES_MAX
+        if is_public {
+            self.public_arrivals.push(path.clone());
+        } else if self.moved_inode_count < MOVED_INODES_MAX
             && path.parent().is_some_and(|it| !as_std_path(&it).exists())
             && let Ok(file) = as_std_path(source).symlink_metadata()
             && file.is_file()
@@ -303,6 +312,12 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// The warning if something could not be recorded. A full disk must not prevent an undo.
     pub(super) fn finish(mut self) -> Option<String> {
+        // A directory that also gets ordinary files is no renamed one, and tasks will ask for it.
+        let arrivals = std::mem::take(&mut self.public_arrivals);
+        for directory in arrivals.iter().flat_map(WorkspacePath::ancestors) {
+            let files = self.renamed_directories.remove(&directory);
+            files.iter().flatten().for_each(|it| self.keep(it));
+        }
         if self.changes_git_rules {
             for path in std::mem::take(&mut self.restored_ignored_files) {
                 self.keep(&path);
