@@ -1,5 +1,6 @@
 """A result counts only if its task has seen the user's files, and missed files are sent."""
 
+import ast
 import os
 import random
 import re
@@ -924,6 +925,60 @@ class TestStateOfTheMachine:
             machine.succeed(f"swarm run --once '{line}'").stdout
             == machine.succeed(line).stdout
         )
+
+
+class TestListingOrder:
+    def list_twice(self, machine, body, item="d", setup="true"):
+        """Run a script locally and on the swarm, on another file system than the node's."""
+        machine.write({"../list.sh": body})
+        # One call of `getdents64` cannot return all of these.
+        names = f"$(seq 0 37 14800 | sed 's/$/{'x' * 200}/')"
+        line = f"""
+            set -e; cd disk; cp ~/list.sh .; mkdir -p d/e; (cd d; touch {names}; cd e; touch q w e r t y)
+            {setup}; swarm run sh list.sh ::: {item}; echo ---; sh list.sh
+        """
+        mounts = ["--perms", "0777", "--tmpfs", f"{HOME}/project/disk"]
+        run = assert_succeeded(machine.start(line, mounts=mounts))
+        return run.stdout.split("---\n")
+
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "find d",
+            "ls -f d/e",
+            "mv d moved; find moved; mv moved d",
+            "tar c d | tar t",
+        ],
+    )
+    def test_listing_has_the_local_order(self, machine, body):
+        remote, local = self.list_twice(machine, body)
+        assert remote == local
+
+    @pytest.mark.full
+    def test_directory_that_is_sent_on_demand_has_it_too(self, machine):
+        body = "cat .${x}d/e/*; find .${x}d"
+        remote, local = self.list_twice(machine, body, item="1", setup="mv d .d")
+        assert remote == local
+
+    @pytest.mark.full
+    def test_listing_survives_threads_rewinding_and_changes(self, machine):
+        program = """
+import os, threading
+descriptor = os.open("d", os.O_RDONLY)
+thread = threading.Thread(target=lambda: print(os.listdir(descriptor)))
+thread.start(); thread.join()
+print(os.listdir(descriptor))
+for entry in os.scandir("d"):
+    if entry.is_file() and os.listdir("d") and not entry.name.startswith("new"):
+        print(entry.name)
+        os.rename(entry.path, "d/new" + entry.name)
+for name in os.listdir("d"):
+    os.rename("d/" + name, "d/" + name.removeprefix("new"))
+"""
+        remote, local = self.list_twice(machine, f"python3 -c '{program}'")
+        assert remote.splitlines()[:2] == local.splitlines()[:2]
+        first, _, *renamed = remote.splitlines()
+        assert renamed == [it for it in ast.literal_eval(first) if it != "e"]
 
 
 class TestWithheldVariables:

@@ -8,7 +8,7 @@
 use std::io;
 use std::mem::offset_of;
 
-use super::observer::StoppedCall;
+use super::observer::{StoppedCall, write_memory};
 use super::syscalls::{StatusBuffer, SyscallWidth};
 
 /// The unit of `st_blocks`.
@@ -41,23 +41,7 @@ impl BlockCountCorrection {
         })
     }
 
-    #[expect(unsafe_code, reason = "rustix lacks `process_vm_writev`")]
     pub(super) fn apply(&self, thread: i32) -> io::Result<()> {
-        let mut bytes = self.sectors.to_ne_bytes();
-        let local = libc::iovec {
-            iov_base: bytes.as_mut_ptr().cast(),
-            iov_len: bytes.len(),
-        };
-        let remote = libc::iovec {
-            iov_base: std::ptr::without_provenance_mut(self.address as usize),
-            iov_len: bytes.len(),
-        };
-        // SAFETY: the kernel only reads `bytes`, and checks the other process's address.
-        match unsafe {
-            libc::process_vm_writev(thread, &raw const local, 1, &raw const remote, 1, 0)
-        } {
-            -1 => Err(io::Error::last_os_error()),
-            _ => Ok(()),
-        }
+        write_memory(thread, self.address, &self.sectors.to_ne_bytes())
     }
 }

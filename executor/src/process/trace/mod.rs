@@ -4,8 +4,8 @@
 //! thread of the node notes the path through `ptrace`. Unlike a wait for a seccomp notification, such a
 //! stop cannot be interrupted by a signal.
 //!
-//! Invariant: the tracer changes no argument, no result other than `block_counts`, and passes every
-//! signal on.
+//! Invariant: the tracer changes no argument, no result other than those of `block_counts` and
+//! `listings`, and passes every signal on.
 //!
 //! `tracer` follows the processes, `syscalls` lists the calls, `observer` interprets them, `lookup`
 //! resolves their paths, `process_ids` knows the sandbox's own ids, and `recorder` keeps the log.
@@ -14,6 +14,8 @@
 
 #[cfg(target_os = "linux")]
 mod block_counts;
+#[cfg(target_os = "linux")]
+mod listings;
 #[cfg(target_os = "linux")]
 mod lookup;
 #[cfg(target_os = "linux")]

@@ -13,6 +13,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::block_counts::BlockCountCorrection;
+use super::listings::OrderedListings;
 use super::lookup::{LookupState, PathLookup, SandboxRoot};
 use super::process_ids::SandboxProcessIds;
 use super::recorder::{AccessRecorder, PathAccess, PathOwner};
@@ -74,6 +75,9 @@ pub(super) struct SyscallObserver {
     pub(super) process_ids: SandboxProcessIds,
     /// For the threads whose current calls must be stopped again when they return.
     pub(super) corrections: HashMap<i32, BlockCountCorrection>,
+    listings: OrderedListings,
+    /// The result of the current call, if the tracer has carried it out.
+    emulated_result: Option<i64>,
 }
 
 /// What a call does, depending on what it finds.
@@ -102,13 +106,17 @@ impl SyscallObserver {
             software_paths: HashMap::new(),
             process_ids: SandboxProcessIds::default(),
             corrections: HashMap::new(),
+            listings: OrderedListings::default(),
+            emulated_result: None,
         }
     }
 
-    pub(super) fn observe(&mut self, call: io::Result<StoppedCall>) {
+    /// Returns the result of the call if the kernel is to skip it.
+    pub(super) fn observe(&mut self, call: io::Result<StoppedCall>) -> Option<i64> {
         if let Err(error) = call.and_then(|call| self.interpret(&call)) {
             self.on_error(&error);
         }
+        self.emulated_result.take()
     }
 
     /// Handles the return of a call that has one of the `corrections`.
@@ -121,7 +129,7 @@ impl SyscallObserver {
         }
     }
 
-    fn on_error(&self, error: &io::Error) {
+    pub(super) fn on_error(&self, error: &io::Error) {
         // The thread has been killed, or its call will fail for an invalid pointer or descriptor.
         let is_harmless = matches!(
             error.raw_os_error(),
@@ -353,10 +361,11 @@ impl SyscallObserver {
         }
     }
 
-    fn on_list(&self, call: &StoppedCall) -> io::Result<()> {
+    fn on_list(&mut self, call: &StoppedCall) -> io::Result<()> {
         if let Some(directory) = self.workspace_path_of_descriptor(call)? {
             self.recorder
                 .record_listing(directory, || call.is_from(&LISTING_PROGRAMS));
+            self.emulated_result = self.listings.answer(call, &self.recorder)?;
         } else if call.path_of(call.integer(0))? == b"/proc" {
             self.recorder.record_process_listing();
         }
@@ -548,7 +557,7 @@ impl PathOperation {
 }
 
 impl StoppedCall {
-    const fn integer(&self, position: usize) -> c_int {
+    pub(super) const fn integer(&self, position: usize) -> c_int {
         self.arguments[position] as c_int
     }
 
@@ -693,6 +702,27 @@ impl StoppedCall {
             Ok(_) => Err(io::Error::from_raw_os_error(libc::EFAULT)),
             Err(_) => Err(io::Error::last_os_error()),
         }
+    }
+}
+
+/// Writes all of `bytes` to an address of a stopped thread.
+#[expect(unsafe_code, reason = "rustix lacks `process_vm_writev`")]
+pub(super) fn write_memory(thread: i32, address: u64, bytes: &[u8]) -> io::Result<()> {
+    let local = libc::iovec {
+        iov_base: bytes.as_ptr().cast_mut().cast(),
+        iov_len: bytes.len(),
+    };
+    let remote = libc::iovec {
+        iov_base: std::ptr::without_provenance_mut(address as usize),
+        iov_len: bytes.len(),
+    };
+    // SAFETY: the kernel only reads `bytes`, and checks the other process's address.
+    let len =
+        unsafe { libc::process_vm_writev(thread, &raw const local, 1, &raw const remote, 1, 0) };
+    match usize::try_from(len) {
+        Ok(len) if len == bytes.len() => Ok(()),
+        Ok(_) => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+        Err(_) => Err(io::Error::last_os_error()),
     }
 }
 

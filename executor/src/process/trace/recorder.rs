@@ -3,6 +3,8 @@
 //! Invariant: an access that is not recorded makes the log [incomplete](AccessLog::is_incomplete).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::io;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
@@ -34,6 +36,8 @@ pub(in crate::process) struct AccessRecorder {
     file_list_limit: FileListLimit,
     /// The length of each placeholder, by inode.
     placeholders: Mutex<HashMap<u64, u64>>,
+    /// The [submitter's order](WorkspaceManifest::listing_orders) of each directory, by inode.
+    listing_orders: Mutex<HashMap<u64, Arc<[u8]>>>,
     state: Mutex<RecordedAccesses>,
 }
 
@@ -132,6 +136,28 @@ impl AccessRecorder {
 
     pub(super) fn is_placeholder(&self, inode: u64, len: u64) -> bool {
         self.placeholders.lock().get(&inode) == Some(&len)
+    }
+
+    pub(in crate::process) fn set_listing_order(&self, inode: u64, order: Arc<[u8]>) {
+        self.listing_orders.lock().insert(inode, order);
+    }
+
+    pub(in crate::process) fn forget_listing_order(&self, inode: u64) {
+        self.listing_orders.lock().remove(&inode);
+    }
+
+    pub(super) fn listing_order(&self, inode: u64) -> Option<Arc<[u8]>> {
+        self.listing_orders.lock().get(&inode).cloned()
+    }
+
+    /// Fails, as the task then does, if the node has no memory for the names that it has added to a directory.
+    pub(super) fn check_listing_size(&self, count: usize, name_bytes: usize) -> io::Result<()> {
+        self.file_list_limit
+            .check(count, name_bytes)
+            .map_err(|error| {
+                self.state.lock().exceeded_limit = Some(error);
+                io::Error::other(error)
+            })
     }
 
     /// The path of the first forbidden access.

@@ -23,10 +23,21 @@ use crate::process::seccomp::{NATIVE_ARCHITECTURE, X32_BIT};
 const PTRACE_CONT: c_long = 7;
 const PTRACE_SYSCALL: c_long = 24;
 const PTRACE_GETSIGINFO: c_long = 0x4202;
+const PTRACE_GETREGSET: c_long = 0x4204;
+const PTRACE_SETREGSET: c_long = 0x4205;
 const PTRACE_SEIZE: c_long = 0x4206;
 const PTRACE_LISTEN: c_long = 0x4208;
 const PTRACE_GET_SYSCALL_INFO: c_long = 0x420e;
 const PTRACE_EVENT_STOP: c_int = 128;
+/// The register set with a `struct user_regs_struct`, which has at most this many words.
+const NT_PRSTATUS: usize = 1;
+const REGISTERS_MAX: usize = 34;
+/// The register set that has the number of the current call on AArch64.
+const NT_ARM_SYSTEM_CALL: usize = 0x404;
+// Indexes in `struct user_regs_struct`.
+const X86_64_RAX: usize = 10;
+const X86_64_ORIG_RAX: usize = 15;
+const AARCH64_X0: usize = 0;
 /// The signal with which `PTRACE_O_TRACESYSGOOD` reports the return of a call.
 const SYSCALL_STOP: c_int = libc::SIGTRAP | 0x80;
 const OPTIONS: c_int = libc::PTRACE_O_TRACESECCOMP
@@ -111,7 +122,11 @@ fn follow(recorder: &Arc<AccessRecorder>, is_terminated: &AtomicBool) {
                 request(PTRACE_CONT, thread, signal)
             }
             libc::PTRACE_EVENT_SECCOMP => {
-                observer.observe(stopped_call(thread));
+                if let Some(result) = observer.observe(stopped_call(thread))
+                    && let Err(error) = skip_call(thread, result)
+                {
+                    observer.on_error(&error);
+                }
                 if recorder.must_stop() {
                     return; // the kernel kills all processes, and the call is never made
                 }
@@ -196,6 +211,40 @@ fn syscall_info(thread: pid_t) -> io::Result<SyscallInfo> {
         return Err(io::Error::last_os_error());
     }
     Ok(info)
+}
+
+/// Has the call of a native thread return `result` without being made, as seccomp(2) describes.
+fn skip_call(thread: pid_t, result: i64) -> io::Result<()> {
+    let mut registers = [0_i64; REGISTERS_MAX];
+    transfer_registers(PTRACE_GETREGSET, thread, NT_PRSTATUS, &mut registers)?;
+    if cfg!(target_arch = "x86_64") {
+        registers[X86_64_RAX] = result;
+        registers[X86_64_ORIG_RAX] = -1;
+    } else {
+        registers[AARCH64_X0] = result;
+        transfer_registers(PTRACE_SETREGSET, thread, NT_ARM_SYSTEM_CALL, &mut [-1])?;
+    }
+    transfer_registers(PTRACE_SETREGSET, thread, NT_PRSTATUS, &mut registers)
+}
+
+/// Reads or writes a register set. The kernel ignores the bytes beyond its size.
+#[expect(unsafe_code, reason = "rustix lacks `ptrace`")]
+fn transfer_registers(
+    operation: c_long,
+    thread: pid_t,
+    set: usize,
+    registers: &mut [i64],
+) -> io::Result<()> {
+    let mut buffer = libc::iovec {
+        iov_base: registers.as_mut_ptr().cast(),
+        iov_len: size_of_val(registers),
+    };
+    let thread = c_long::from(thread);
+    // SAFETY: the kernel accesses only `buffer` and the integers that it describes.
+    match unsafe { libc::syscall(libc::SYS_ptrace, operation, thread, set, &raw mut buffer) } {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
 }
 
 fn stopped_call(thread: pid_t) -> io::Result<StoppedCall> {

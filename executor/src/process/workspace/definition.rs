@@ -28,6 +28,8 @@ const DIRECTORY_MODE: u32 = 0o755;
 /// A validated workspace, from which each slot creates its own copy.
 pub struct WorkspaceDefinition {
     pub(super) manifest: WorkspaceManifest,
+    /// Taken from the manifest, so that the sandboxes can share them.
+    pub(super) listing_orders: BTreeMap<WorkspacePath, Arc<[u8]>>,
     program: WorkspaceProgram,
     is_traced: bool,
     pub(super) file_list_limit: FileListLimit,
@@ -70,14 +72,18 @@ impl WorkspaceDefinition {
     ///
     /// Fails if the manifest is invalid, or if this node cannot provide what it describes.
     pub fn new(
-        manifest: WorkspaceManifest,
+        mut manifest: WorkspaceManifest,
         packs: Vec<Arc<PackIndex>>,
         program: WorkspaceProgram,
         sandboxed: &SandboxedProgram,
     ) -> Result<Arc<Self>, WorkspaceError> {
         manifest.check()?;
         let (host_mounts, environment_mounts, declared_mounts) = mounts_in_workspace(sandboxed);
+        let listing_orders = std::mem::take(&mut manifest.listing_orders).into_iter();
         let mut definition = Self {
+            listing_orders: listing_orders
+                .map(|(path, order)| (path, order.into_vec().into()))
+                .collect(),
             manifest,
             program,
             is_traced: sandboxed.is_traced,

@@ -332,7 +332,14 @@ impl WorkspaceTree {
         self.root.remove(top)?;
         self.kept_caches.retain(|cache| !cache.starts_with(top));
         let forgotten: Vec<_> = paths_within(&self.created, top).cloned().collect();
-        forgotten.iter().for_each(|path| self.forget(path));
+        for path in &forgotten {
+            if let Some((recorder, created)) = self.recorder.as_ref().zip(self.created.get(path))
+                && created.is_dir()
+            {
+                recorder.forget_listing_order(created.status.inode);
+            }
+            self.forget(path);
+        }
 
         let (definition, task) = (Arc::clone(&self.definition), Arc::clone(&self.task));
         for (path, entry) in definition.entries_within(&task, top) {
@@ -443,6 +450,11 @@ impl WorkspaceTree {
             let status = EntryStatus::from(&directory.metadata()?);
             self.root.forget_unlocked(&path);
             self.forget(&path);
+            if let Some(recorder) = &self.recorder
+                && let Some(order) = self.definition.listing_orders.get(&path)
+            {
+                recorder.set_listing_order(status.inode, Arc::clone(order));
+            }
             if self.definition.manifest.is_cache(&path) {
                 self.caches_by_inode.insert(status.inode, path.clone());
             }

@@ -12,6 +12,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
 
+use rustix::fs::{Dir, Mode, OFlags};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileContent, FileTime, WorkspaceEntry, WorkspacePath,
@@ -61,6 +62,8 @@ pub(super) type DirectoryNames = Rc<[Vec<u8>]>;
 pub(super) struct LocalFileSystem {
     files: HashMap<WorkspacePath, Option<Rc<LocalFile>>>,
     listings: HashMap<WorkspacePath, DirectoryNames>,
+    /// The same names with `.` and `..`, in the file system's order and separated by slashes.
+    listing_orders: HashMap<WorkspacePath, Vec<u8>>,
     kinds: HashMap<WorkspacePath, DirectoryKind>,
 }
 
@@ -91,17 +94,35 @@ impl LocalFileSystem {
         }
         // Take the stamp first, so that a change during the listing makes it outdated.
         self.file(directory);
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let opened = rustix::fs::open(local_path(directory), flags, Mode::empty());
         let mut names = Vec::new();
-        for child in fs::read_dir(local_path(directory)).ok()? {
-            if names.len() == count_max {
+        for child in opened.and_then(Dir::new).ok()? {
+            // `.` and `..` do not count.
+            if names.len() == count_max.saturating_add(2) {
                 return None;
             }
-            names.push(child.ok()?.file_name().into_vec());
+            names.push(child.ok()?.file_name().to_bytes().to_vec());
         }
+        let order = names.join(&b'/');
+        names.retain(|name| name != b"." && name != b"..");
+        if names.len() > count_max {
+            return None;
+        }
+        self.listing_orders.insert(directory.clone(), order);
         names.sort_unstable();
         let names = DirectoryNames::from(names);
         self.listings.insert(directory.clone(), names.clone());
         Some(names)
+    }
+
+    /// The names in a directory that has been read, with `.` and `..`, in the file system's order.
+    pub(super) fn names_as_listed(
+        &self,
+        directory: &WorkspacePath,
+    ) -> Option<impl Iterator<Item = &[u8]>> {
+        let order = self.listing_orders.get(directory)?;
+        Some(order.split(|byte| *byte == b'/'))
     }
 
     /// Whether the names in a directory have been read.

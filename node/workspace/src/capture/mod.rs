@@ -26,6 +26,7 @@ mod guesses;
 mod hashing;
 mod in_place;
 mod listing;
+mod listing_order;
 mod misses;
 mod named;
 mod packing;
@@ -201,6 +202,8 @@ fn capture_with_cache<'a>(
         let common = planner.common.clone();
         let mut workspace = assemble::assemble(&mut planner, &tasks, checks, hashes)?;
         workspace.adjust(request, &mut planner.file_system, hashes)?;
+        let (manifest, file_system) = (&mut workspace.manifest, &planner.file_system);
+        listing_order::record_listing_orders(manifest, &workspace.tasks, file_system);
         disk_usage::check_measured_directories(&workspace, &common, &tasks)?;
         return Ok((workspace, planner));
     }

@@ -82,6 +82,10 @@ pub struct WorkspaceManifest {
     /// The entries that every task sees. Includes the [mount point](WorkspacePath::mount_point) of
     /// every entry of every task.
     pub entries: WorkspaceEntries,
+    /// For complete directories, including those of single tasks, the names in the order in which the
+    /// submitter's file system lists them. They include `.` and `..`, and are separated by slashes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub listing_orders: BTreeMap<WorkspacePath, ByteBuf>,
     /// [Packs](super::encode_pack) with the content of small files, which is then not a blob.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packs: Vec<Hash>,
@@ -341,6 +345,7 @@ impl WorkspaceManifest {
             umask: 0o022,
             variables: Vec::new(),
             entries: WorkspaceEntries::new(),
+            listing_orders: BTreeMap::new(),
             packs: Vec::new(),
             writable: BTreeSet::new(),
             read_only: BTreeSet::new(),

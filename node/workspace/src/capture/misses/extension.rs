@@ -22,6 +22,7 @@ use crate::capture::assemble::{blobs_of, hash_with_cache};
 use crate::capture::file_system::{
     DirectoryKind, LocalFile, LocalFileSystem, ResolvedPath, local_path,
 };
+use crate::capture::listing_order::record_listing_orders;
 use crate::capture::stamps::HashCache;
 use crate::capture::{
     CaptureError, CaptureProgress, CaptureRequest, CapturedBlob, CapturedWorkspace,
@@ -96,13 +97,10 @@ impl MissChecker {
         tasks: &mut [WorkspaceTask],
         on_progress: &dyn Fn(CaptureProgress),
     ) -> Result<AddedFiles, CaptureError> {
-        self.extend_with(
-            manifest,
-            tasks,
-            &mut LocalFileSystem::default(),
-            &mut HashCache::default(),
-            on_progress,
-        )
+        let (file_system, hashes) = (&mut LocalFileSystem::default(), &mut HashCache::default());
+        let added = self.extend_with(manifest, tasks, file_system, hashes, on_progress)?;
+        record_listing_orders(manifest, tasks, file_system);
+        Ok(added)
     }
 
     fn extend_with(
