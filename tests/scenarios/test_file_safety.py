@@ -180,6 +180,15 @@ class TestUndo:
         assert ".snapshot" in run.stdout and "trash" in run.stderr, str(run)
 
     @pytest.mark.full
+    def test_run_in_the_fallback_state_directory_is_found(self, machine):
+        machine.write({"a": "old\n", "b": "old\n"})
+        machine.succeed(
+            "swarm run rm ::: a; XDG_STATE_HOME=/proc/none swarm run rm ::: b; swarm undo"
+        )
+
+        assert machine.files() == {"b": "old\n"}
+
+    @pytest.mark.full
     def test_refused_removal_evicts_nothing(self, machine):
         line = """
             set -e; cd d; head -c 5M /dev/zero > a; swarm run --name first rm ::: a

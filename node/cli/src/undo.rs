@@ -2,7 +2,7 @@
 
 use swarm_api::display::{abbreviate_list, pluralize, sanitize};
 use swarm_api::{ApiError, ErrorCode};
-use swarm_client::delivery::trash_directory;
+use swarm_client::delivery::{all_trash_directories, trash_directory};
 use swarm_client::files::undo::{self, UndoAction, UndoError, UndoReport, UndoRequest};
 use swarm_client::library_error;
 
@@ -13,13 +13,17 @@ use crate::output::print;
 pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
     // The run may have moved or removed the current directory.
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
-    let request = UndoRequest {
+    let mut request = UndoRequest {
         trash: &trash_directory()?,
         job: args.job.as_deref(),
         directory: &directory,
         is_dry_run: args.dry_run,
         is_forced: args.force,
     };
+    let trashes = all_trash_directories();
+    if trashes.len() > 1 {
+        request.trash = undo::find_trash(&request, &trashes).unwrap_or(request.trash);
+    }
     let report = undo::undo(&request).map_err(|error| {
         let code = match error {
             UndoError::NoRunHere { .. } | UndoError::UnknownJob(_) => ErrorCode::NotFound,

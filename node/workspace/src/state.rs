@@ -51,7 +51,7 @@ fn create_private_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Those of the two state directories that exist and belong to the user.
-pub(crate) fn own_state_directories() -> impl Iterator<Item = PathBuf> {
+pub fn own_state_directories() -> impl Iterator<Item = PathBuf> {
     let user = rustix::process::geteuid().as_raw();
     preferred_state_directory()
         .into_iter()

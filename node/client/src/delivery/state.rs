@@ -17,7 +17,9 @@ use swarm_workspace::selector::{
     DELIVERED_LINKS_DIRECTORY, DELIVERED_SCRIPTS_DIRECTORY, FORMER_PATTERNS_DIRECTORY,
     ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY,
 };
-use swarm_workspace::state::{create_state_directory, fallback_state_directory};
+use swarm_workspace::state::{
+    create_state_directory, fallback_state_directory, own_state_directories,
+};
 
 use super::WorkspaceJob;
 use crate::files::apply::{ApplyOptions, Destination};
@@ -48,6 +50,17 @@ pub(crate) struct LocalRunState {
 /// Fails if the user has no private directory for state.
 pub fn trash_directory() -> Result<PathBuf, ApiError> {
     Ok(state_directory()?.join(TRASH_DIRECTORY))
+}
+
+/// The user's trash directories. Earlier runs may have used the other one, as when the home directory was full.
+pub fn all_trash_directories() -> Vec<PathBuf> {
+    // Another user could plant an undo log.
+    let is_private = |it: &PathBuf| it.metadata().is_ok_and(|it| it.mode() & 0o002 == 0);
+    Vec::from_iter(
+        own_state_directories()
+            .filter(is_private)
+            .map(|it| it.join(TRASH_DIRECTORY)),
+    )
 }
 
 /// Records that this user submitted `job` from this machine, which lets `swarm attach` deliver the

@@ -137,6 +137,30 @@ pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
     }
 }
 
+/// Returns the one of the `trashes` that has the latest run which a request could mean.
+pub fn find_trash<'a>(request: &UndoRequest<'_>, trashes: &'a [PathBuf]) -> Option<&'a Path> {
+    let rank = |trash: &PathBuf| {
+        let request = UndoRequest {
+            trash,
+            is_dry_run: true,
+            ..*request
+        };
+        let written_at = |log: &Path| log.metadata().and_then(|it| it.modified()).ok();
+        // A run that cannot be undone now must not give way to an older one.
+        match find_run(&request) {
+            Ok(run) => {
+                let is_wanted = request.job.is_none() || run.has_pending_changes();
+                Some((is_wanted, written_at(&run.log.path)))
+            }
+            Err(UndoError::Log { path, .. }) => Some((true, written_at(&path))),
+            Err(UndoError::Busy(_)) => Some((true, Some(SystemTime::now()))),
+            Err(_) => None,
+        }
+    };
+    let ranked = trashes.iter().filter_map(|it| Some((rank(it)?, it)));
+    ranked.max().map(|(_, trash)| trash.as_path())
+}
+
 fn undo_if_idle(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
     let mut selected = find_run(request)?;
     let (mut others, without_changes): (Vec<_>, Vec<_>) =
