@@ -180,6 +180,18 @@ class TestUndo:
         assert ".snapshot" in run.stdout and "trash" in run.stderr, str(run)
 
     @pytest.mark.full
+    @pytest.mark.parametrize(
+        "path, later",
+        [("d/a", "echo later > d"), (f"d/{'n' * 255}", "mkdir d; echo later > d/N")],
+    )
+    def test_force_gets_past_a_permanent_error(self, machine, path, later):
+        machine.write({path: "original\n"})
+        later = later.replace("N", "n" * 255)
+
+        machine.run(f"swarm run rm -r ::: d; {later}; swarm undo --force")
+        machine.succeed("grep -rqx original . && grep -rqx later .")
+
+    @pytest.mark.full
     def test_run_in_the_fallback_state_directory_is_found(self, machine):
         machine.write({"a": "old\n", "b": "old\n"})
         machine.succeed(

@@ -92,7 +92,7 @@ pub(super) struct PendingSyncs {
 }
 
 impl FileTree {
-    /// Returns `None` if nothing is at `path`, or if an ancestor is not a directory.
+    /// Returns `None` if nothing is at `path`, or can be: an ancestor is not a directory, or a name too long.
     pub(super) fn status(&mut self, path: &WorkspacePath) -> io::Result<Option<FileStatus>> {
         let status = self.resolve(path).and_then(|(parent, name)| {
             let stat = fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
@@ -104,7 +104,7 @@ impl FileTree {
         });
         match status {
             Ok(status) => Ok(Some(status)),
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NAMETOOLONG) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

@@ -107,6 +107,16 @@ pub(super) enum KeepError {
     Remove(io::Error),
 }
 
+impl KeepError {
+    /// Keeps the kind of the cause, which tells a full disk from other failures.
+    pub(super) fn into_io(self) -> io::Error {
+        match &self {
+            Self::Io(cause) | Self::Remove(cause) => io::Error::new(cause.kind(), self),
+            _ => io::Error::other(self),
+        }
+    }
+}
+
 impl RunTrash {
     /// Returns the trash of the run that `run_id` identifies, in hexadecimal digits. Unless it
     /// `keeps_originals`, changes are only logged.

@@ -46,7 +46,7 @@ use crate::files::trash::log::{
     UndoRecord,
 };
 use crate::files::trash::roots::{MOVING_DIRECTORY, UNDONE_DIRECTORY};
-use crate::files::trash::{RunTrash, TrashPurpose, hash_stamps, spare_copy_path};
+use crate::files::trash::{KeepError, RunTrash, TrashPurpose, hash_stamps, spare_copy_path};
 use crate::files::tree::{
     FileStatus, FileTree, LocalFileKind, as_std_path, contains_at, is_on_emulated_file_system,
     to_workspace_path,
@@ -975,7 +975,7 @@ impl<'a> RunReverter<'a> {
         status: &FileStatus,
     ) -> io::Result<()> {
         let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
-        let kept = kept.map_err(io::Error::other)?;
+        let kept = kept.map_err(KeepError::into_io)?;
         // An earlier undo of the same run may have put another version there.
         let kept = self.tree.unused_path(&kept, "")?;
         match self.tree.rename_examined(path, status, &kept) {

@@ -19,6 +19,7 @@ use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
 };
+use crate::files::trash::{KeepError, TrashPurpose};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, contains_at};
 use crate::files::undo::UndoAction;
 
@@ -53,7 +54,7 @@ impl<'a> RunReverter<'a> {
             &old.status,
             TrashPurpose::MovedOriginal,
         );
-        let link = allotted.map_err(io::Error::other)?;
+        let link = allotted.map_err(KeepError::into_io)?;
         self.new_names
             .insert(link.clone(), holders.iter().copied().cloned().collect());
         if self.status(&link)?.is_none() {

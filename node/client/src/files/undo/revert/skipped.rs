@@ -55,9 +55,16 @@ impl From<io::Error> for SkipReason {
 }
 
 impl SkipReason {
-    /// Whether the user can remove the cause without giving up any file.
-    pub(super) const fn is_transient(&self) -> bool {
-        matches!(self, Self::OpenForWriting | Self::Failed(_))
+    /// Whether the cause is known to pass. Any other may last until the trash expires.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::OpenForWriting => true,
+            Self::Failed(error) => matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ),
+            _ => false,
+        }
     }
 }
 
