@@ -123,7 +123,7 @@ class TestUndo:
         assert machine.succeed("cat swarm-originals-*/files/d/pay").stdout == "1"
         assert "originals to `swarm-originals-" in machine.run("swarm undo").stderr
         machine.succeed("rm .swarmignore")
-        sent = machine.succeed("swarm run --dry-run ls ::: .").stderr
+        sent = machine.succeed("swarm run --dry-run ls ::: . */files").stderr
         assert "plain (1B)" in sent and "pay (1B)" not in sent, sent
 
     @pytest.mark.full
@@ -3306,6 +3306,14 @@ class TestLaterRuns:
 
         sent = machine.succeed(f"{later}; swarm run --dry-run true ::: 1").stderr
         assert "plain (2B)" in sent and "secret (1B)" not in sent, sent
+
+    @pytest.mark.full
+    def test_patterns_of_an_input_cover_conflict_copies(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["true"]\n'
+        job += 'inputs.a = { dir = "d", exclude = ["secret"] }\n'
+        machine.write({"job.toml": job, "d/a": "1", "d/secret.swarm-conflict-1": "2"})
+
+        assert machine.succeed("swarm plan job.toml").stdout.count("(1B)") == 1
 
     def test_run_inside_the_trash_does_not_send_it(self, machine):
         machine.write({".swarm-trash-0/run/salaries": "1", "other/run/salaries": "1"})

@@ -16,7 +16,9 @@ use std::path::{Path, PathBuf};
 
 use glob::{MatchOptions, Pattern, PatternError};
 use swarm_api::format_error_chain;
-use swarm_workspace::selector::{FileSelector, IgnorePatternError, WithheldFileReason};
+use swarm_workspace::selector::{
+    FileSelector, IgnorePatternError, WithheldFileReason, original_name,
+};
 use walkdir::WalkDir;
 
 use super::error::JobFileErrorWithSpan;
@@ -153,6 +155,13 @@ impl ExcludePatterns {
     fn matches(&self, dir: &str, relative_path: &str) -> bool {
         if self.0.is_empty() {
             return false;
+        }
+        // A conflict copy is as private as its original.
+        let name_start = relative_path.rfind('/').map_or(0, |it| it + 1);
+        if let Some(original) = original_name(&relative_path.as_bytes()[name_start..])
+            && self.matches(dir, &relative_path[..name_start + original.len()])
+        {
+            return true;
         }
         let relative_path = to_nfc(relative_path);
         let display_path = join_path(strip_leading_separators(dir), &relative_path);

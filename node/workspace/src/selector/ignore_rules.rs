@@ -18,6 +18,10 @@ pub const IGNORE_FILE_NAME: &str = ".swarmignore";
 pub const CONFLICT_INFIX: &str = ".swarm-conflict-";
 /// The same for a file with the bytes that a task could not append.
 pub const APPENDED_INFIX: &str = ".swarm-appended-";
+/// Starts the name of the directory for the originals that a forced undo cannot restore. A job's id follows.
+pub const RECOVERY_DIRECTORY_PREFIX: &str = "swarm-originals-";
+/// Ends the name of the directory that takes a moved file whose former path is occupied, apart from a number.
+pub const ORIGINAL_SUFFIX: &str = ".swarm-original";
 /// The name of a copy is cut to 255 bytes, or by up to three more to end with a whole character.
 const TRUNCATED_NAME_BYTES_MIN: usize = 252;
 /// Files and directories that usually hold credentials.
@@ -250,7 +254,7 @@ impl IgnoreRules {
             patterns.verdict(
                 path,
                 is_directory,
-                named.filter(|it| !anchor.starts_with(it)),
+                named.filter(|it| !anchor.starts_with(it) && !is_recovery_directory(anchor)),
             )
         };
         if verdict(&mut self.excluded_paths, &self.working_directory)? == Some(true) {
@@ -374,13 +378,23 @@ pub(super) fn is_credential_parent(path: &WorkspacePath) -> bool {
 
 /// The path whose conflict has left a copy at `path`. The copy is as private as that.
 pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
-    let name = path.file_name()?;
+    path.parent()?.join(original_name(path.file_name()?)?).ok()
+}
+
+/// The name of the file whose conflict has left a copy with this `name`, or `None` for any other.
+pub fn original_name(name: &[u8]) -> Option<&[u8]> {
     let starts_suffix = |index: &usize| {
         let mut infixes = [CONFLICT_INFIX, APPENDED_INFIX].into_iter();
         infixes.any(|it| name[*index..].starts_with(it.as_bytes()))
     };
-    let len = (1..name.len()).find(starts_suffix)?;
-    path.parent()?.join(&name[..len]).ok()
+    (1..name.len()).find(starts_suffix).map(|len| &name[..len])
+}
+
+/// Whether an undo has created a directory for originals. Its `*` stands for the patterns that excluded
+/// them, which no named directory would have lifted.
+fn is_recovery_directory(directory: &WorkspacePath) -> bool {
+    let name = String::from_utf8_lossy(directory.file_name().unwrap_or_default());
+    name.starts_with(RECOVERY_DIRECTORY_PREFIX) || name.contains(ORIGINAL_SUFFIX)
 }
 
 /// The pattern for the real location of an absolute path, or of one that starts with `..` or `~`.

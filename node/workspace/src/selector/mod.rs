@@ -38,8 +38,8 @@ pub use self::former_patterns::FORMER_PATTERNS_DIRECTORY;
 use self::former_patterns::FormerPatterns;
 use self::git_rules::GitIgnoreRules;
 pub use self::ignore_rules::{
-    APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
-    is_deleted_file_name,
+    APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, ORIGINAL_SUFFIX,
+    RECOVERY_DIRECTORY_PREFIX, is_credential, is_deleted_file_name, original_name,
 };
 use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent, original_of_copy};
 use self::on_demand::OnDemandRecords;

@@ -9,13 +9,12 @@ use rustix::fs::{Access, OFlags};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    CONFLICT_INFIX, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name,
+    CONFLICT_INFIX, IGNORE_FILE_NAME, ORIGINAL_SUFFIX, is_ignore_file, is_reserved_name,
 };
 
 use super::index::{FileIdentity, UndoLogIndex};
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash, has_same_stamp};
 use crate::files::apply::is_open_for_writing;
-use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
 };
@@ -23,8 +22,6 @@ use crate::files::trash::{KeepError, TrashPurpose};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, contains_at};
 use crate::files::undo::UndoAction;
 
-/// Ends the name of the directory that takes an original whose path is occupied.
-const ORIGINAL_SUFFIX: &str = ".swarm-original";
 /// Starts the name of a copy until it is complete.
 const COPY_PREFIX: &str = ".swarm-tmp-copy-";
 

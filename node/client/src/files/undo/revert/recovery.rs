@@ -9,14 +9,12 @@ use std::io::{self, Write as _};
 
 use rustix::fs::Access;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::IGNORE_FILE_NAME;
+use swarm_workspace::selector::{IGNORE_FILE_NAME, RECOVERY_DIRECTORY_PREFIX};
 
 use super::{PendingChange, RunReverter, SkipReason};
 use crate::files::trash::log::{LogEntry, RecordState, UndoRecord};
 use crate::files::tree::{as_std_path, to_workspace_path};
 
-/// Starts the name of the directory, which ends with the id of a job.
-const RECOVERY_DIRECTORY_PREFIX: &str = "swarm-originals-";
 const IGNORE_EVERYTHING: &[u8] = b"*\n";
 /// Its subdirectory for the originals, one of which may be an ignore file itself.
 const FILES_DIRECTORY: &[u8] = b"files";
