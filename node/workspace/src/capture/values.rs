@@ -113,6 +113,7 @@ impl WorkspacePlanner<'_> {
         let Some(directory) = module
             .parent()
             .filter(|_| !self.selector.is_in_project(module))
+            .filter(|_| !self.selector.may_be_delivered_script(module))
         else {
             return;
         };

@@ -359,7 +359,9 @@ impl FileSelector {
     ) -> std::io::Result<()> {
         let local = local_path(path);
         // The user may make a file without an extension executable.
-        match is_executable || has_shell_extension(local) || local.extension().is_none() {
+        let is_script = is_executable || has_shell_extension(local) || local.extension().is_none();
+        let is_outer_module = path.as_bytes().ends_with(b".py") && !self.is_in_project(path);
+        match is_script || is_outer_module {
             true => self.delivered_scripts.add(state_directory, path),
             false => Ok(()),
         }
@@ -371,7 +373,10 @@ impl FileSelector {
         let local = local_path(script);
         let is_recordable =
             has_shell_extension(local) || local.metadata().is_ok_and(|it| it.mode() & 0o111 != 0);
-        self.delivered_scripts.contains(script) || (!is_recordable && self.is_in_project(script))
+        // The record would have the name under which a task has written it.
+        let has_other_name = local.metadata().is_ok_and(|it| it.nlink() > 1);
+        self.delivered_scripts.contains(script)
+            || ((!is_recordable || has_other_name) && self.is_in_project(script))
     }
 
     /// Waits until the records of [`Self::keep_on_demand`] and [`Self::note_delivered_file`] are on disk.
