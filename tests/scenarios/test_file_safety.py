@@ -3315,6 +3315,15 @@ class TestLaterRuns:
 
         assert machine.succeed("swarm plan job.toml").stdout.count("(1B)") == 1
 
+    @pytest.mark.full
+    def test_forced_undo_keeps_the_users_later_patterns(self, machine):
+        machine.write({".gitignore": "*.o\n", "plain": "1"})
+        machine.succeed("swarm run --once 'echo log > .gitignore'")
+        machine.run("echo secret >> .gitignore; swarm undo --force; printf 1 > secret")
+
+        sent = machine.succeed("swarm run --dry-run true ::: 1").stderr
+        assert "plain (1B)" in sent and "secret (1B)" not in sent, sent
+
     def test_run_inside_the_trash_does_not_send_it(self, machine):
         machine.write({".swarm-trash-0/run/salaries": "1", "other/run/salaries": "1"})
 

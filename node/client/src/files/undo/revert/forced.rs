@@ -3,7 +3,7 @@
 //! Invariant: what is at an original's path stays beside it, since it may be a later edit, or all that is
 //! left of another file. Exclusions, journals, open files and a repository's later changes keep their protection.
 
-use swarm_workspace::selector::{CONFLICT_INFIX, is_ignore_file};
+use swarm_workspace::selector::{CONFLICT_INFIX, FileSelector, is_ignore_file};
 
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::apply::is_open_for_writing;
@@ -80,7 +80,16 @@ impl RunReverter<'_> {
             let beside = self
                 .tree
                 .unused_path(path, &format!("{CONFLICT_INFIX}undone"))?;
+            self.report_detached_links(change, &current);
             if !self.is_dry_run() {
+                let state_directory = self.trash.main_root().with_file_name("");
+                // The user may have added patterns on which later files will rely.
+                if let Err(error) = FileSelector::keep_patterns(&state_directory, path) {
+                    let path = path.display_from(&self.base);
+                    let warning =
+                        format!("the later patterns of `{path}` no longer apply: {error}");
+                    self.report.warnings.push(warning);
+                }
                 self.tree.rename_examined(path, &current, &beside)?;
             }
             let [path, beside] = [path, &beside].map(|it| it.display_from(&self.base));

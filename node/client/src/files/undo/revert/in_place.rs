@@ -245,7 +245,11 @@ impl RunReverter<'_> {
     }
 
     /// Reports the other names of a file that the user has replaced by a copy. Their paths are unknown.
-    fn report_detached_links(&mut self, change: &PendingChange<'_>, current: &FileStatus) {
+    pub(super) fn report_detached_links(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: &FileStatus,
+    ) {
         let is_detached = change
             .written
             .is_some_and(|it| it.links > 1 && it.inode != current.inode);
