@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import struct
 
 import pytest
@@ -199,6 +200,21 @@ class TestUndo:
         )
 
         assert machine.files() == {"b": "old\n"}
+
+    @pytest.mark.full
+    def test_link_in_the_trash_does_not_hide_a_writer(self, machine):
+        machine.succeed("swarm run --name first --once 'echo 1 > log'; ln log copy")
+        machine.succeed("swarm run rm ::: copy")
+
+        assert_failed(machine.run("swarm undo first 7>> log"), "open for writing")
+
+    @pytest.mark.full
+    def test_append_is_not_cut_off_under_a_logger(self, machine):
+        machine.write({"log": "old\n"})
+        machine.succeed("swarm run --once 'echo new >> log'")
+
+        assert_failed(machine.run("swarm undo 7>> log"), "open for writing")
+        assert machine.succeed("swarm undo; cat log").stdout == "old\n"
 
     @pytest.mark.full
     def test_refused_removal_evicts_nothing(self, machine):
@@ -1176,6 +1192,55 @@ with open("a", "r+") as file:
 
         machine.succeed("swarm undo three && swarm undo two")
         assert machine.succeed("git fsck; git log --format=%s").stdout == "one\n"
+
+
+class TestDatabasesInUse:
+    # It exits without a checkpoint, so that the table `last` is only in the write-ahead log.
+    CREATE = """
+import os, sqlite3
+connection = sqlite3.connect("a.db")
+connection.executescript("pragma journal_mode=wal; create table t(x); pragma wal_checkpoint(truncate)")
+connection.executescript("create table last(x); insert into last values(7)")
+os._exit(0)
+"""
+    CHANGE = "python3 -c \"import sqlite3; sqlite3.connect('a.db').executescript('drop table last')\""
+    QUERY = "python3 -c \"import sqlite3; print(*sqlite3.connect('a.db').execute('select x from last'))\""
+
+    @pytest.mark.full
+    def test_journal_does_not_return_without_its_database(self, machine):
+        machine.write({"create.py": self.CREATE})
+        machine.succeed(
+            f"python3 create.py; swarm run --once {shlex.quote(self.CHANGE)}"
+        )
+
+        assert_failed(machine.run("swarm undo 7<> a.db"), "open for writing")
+        assert not machine.path("a.db-wal").exists()
+        assert machine.succeed(f"swarm undo && {self.QUERY}").stdout == "(7,)\n"
+
+    @pytest.mark.full
+    def test_journals_of_several_tasks_return_without_a_link_in_the_trash(
+        self, machine
+    ):
+        machine.write({"create.py": self.CREATE})
+        machine.write({"change": f"cd $1; {self.CHANGE}"})
+        machine.succeed(
+            "for d in p q; do mkdir $d; (cd $d; python3 ../create.py); done"
+        )
+        listing = "find p q -printf '%p %m %n %s\\n' | sort"
+        before = machine.succeed(listing).stdout
+
+        machine.succeed("swarm run sh change ::: p q && swarm undo")
+        assert machine.succeed(listing).stdout == before
+
+    @pytest.mark.full
+    def test_open_database_does_not_move_away_from_its_journal(self, machine):
+        machine.write({"a.db": "pages", "a.db-wal": ""})
+        opened = "7<> a.db 8<> a.db-wal"
+        assert_failed(machine.run(f"swarm run mv a.db ::: b.db {opened}"), "open")
+
+        machine.succeed("rm a.db-wal; swarm run mv a.db ::: b.db")
+        assert_failed(machine.run("swarm undo 7<> b.db 8<> b.db-wal"), "open")
+        assert machine.read("b.db") == "pages"
 
 
 class TestCaches:

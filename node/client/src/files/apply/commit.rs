@@ -312,6 +312,7 @@ impl ChangeApplier {
             }
             self.prepare(context, step, undo)?;
         }
+        self.keep_outdated_journals(context, plan)?;
         for step in &plan.placements {
             if context.is_link(step)
                 && !is_ignore_file(&step.path)
@@ -841,7 +842,8 @@ impl ChangeApplier {
             )));
         }
         // A move that had to copy the file would send the program's next writes to the trash.
-        if status.links == 1 && is_open_for_writing(&mut self.tree, path) {
+        let is_renamed = status.links > 1 && context.is_moved(path);
+        if !is_renamed && is_open_for_writing(&mut self.tree, path) {
             let cause = "a program has it open for writing".to_owned();
             return Ok(Some(ProblemKind::NotRemoved(cause)));
         }

@@ -7,7 +7,7 @@ use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::commit::{ObsoleteFile, TaskPlan};
+use super::commit::{ObsoleteFile, RemovalStep, TaskPlan};
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::compound::{
@@ -102,6 +102,33 @@ impl ChangeApplier {
                 if !is_kept_anyway(path) {
                     self.keep_snapshot(context, plan, path)?;
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Links to the trash each journal that a plan removes after it has written the database. After an
+    /// interruption between the two, a query would merge and delete it.
+    pub(super) fn keep_outdated_journals(
+        &mut self,
+        context: &PlanContext<'_>,
+        plan: &TaskPlan,
+    ) -> Result<(), ApplyError> {
+        let placed = plan.placements.iter().map(|step| &step.path);
+        let written =
+            BTreeSet::from_iter(placed.chain(plan.overwrites.iter().map(|step| &step.path)));
+        for RemovalStep { path, file } in &plan.removals {
+            if database_of_journal(path).is_some_and(|it| written.contains(&it))
+                && is_hot_journal(path)
+                && !context.is_moved(path)
+                && let Ok(Some(status)) = self.tree.status(path)
+                && status.is_unchanged_since(&file.status)
+                // Its removal reports any failure.
+                && let Ok(original) = self.plan_original(context, path, status, file)
+                && let OriginalFate::Kept(kept) = &original.fate
+            {
+                self.log(context, path, RecordedChange::Removed(original.clone()))?;
+                let _may_exist_already = self.tree.link_examined(path, &status, kept);
             }
         }
         Ok(())

@@ -63,7 +63,7 @@ pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, JournalRecord, ResultKey};
 use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
-pub(super) use self::overwrite::{has_only_appenders, is_open_for_writing, truncate_if_unchanged};
+pub(super) use self::overwrite::{has_open_companion, is_open_for_writing, truncate_if_unchanged};
 use self::policy::PolicyContext;
 pub(super) use self::policy::has_ignore_rules;
 use self::policy::spellings::SpellingChecker;

@@ -10,7 +10,6 @@
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
 use rustix::io::Errno;
@@ -24,6 +23,7 @@ use super::originals::PlanContext;
 use super::problem::ConflictCause;
 use super::{ApplyError, ChangeApplier, interruption_point};
 use crate::files::attributes::has_extended_attributes;
+use crate::files::compound::database_companions;
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
 use crate::files::trash::roots::DiskSpace;
@@ -247,37 +247,12 @@ pub(in crate::files) fn is_open_for_writing(tree: &mut FileTree, path: &Workspac
             .is_ok_and(|file| refuses_lease(&file, libc::F_RDLCK))
 }
 
-/// Whether `/proc` shows writers of a file, and all of them can only append to it.
-pub(in crate::files) fn has_only_appenders(path: &WorkspacePath) -> bool {
-    let identity = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
-    let entries = |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let Some(file) = identity(as_std_path(path)) else {
-        return false;
-    };
-    let mut has_appender = false;
-    for process in entries(Path::new("/proc")).map(|it| it.path()) {
-        for descriptor in
-            entries(&process.join("fd")).filter(|it| identity(&it.path()) == Some(file))
-        {
-            match descriptor_flags(&process.join("fdinfo").join(descriptor.file_name())) {
-                Some(flags) if flags.contains(OFlags::WRONLY | OFlags::APPEND) => {
-                    has_appender = true
-                }
-                Some(flags) if !flags.intersects(OFlags::WRONLY | OFlags::RDWR) => {}
-                _ => return false,
-            }
-        }
-    }
-    has_appender
-}
-
-/// Parses a file in `/proc/PID/fdinfo`.
-fn descriptor_flags(info: &Path) -> Option<OFlags> {
-    let info = std::fs::read_to_string(info).ok()?;
-    let octal = info.lines().find_map(|it| it.strip_prefix("flags:"))?;
-    Some(OFlags::from_bits_retain(
-        u32::from_str_radix(octal.trim(), 8).ok()?,
-    ))
+/// Whether the journal of a database, or the database of a journal, is open for writing. Its program
+/// finds the other file by name.
+pub(in crate::files) fn has_open_companion(path: &WorkspacePath) -> bool {
+    database_companions(path).iter().any(|companion| {
+        as_std_path(companion).is_file() && is_open_for_writing(&mut FileTree::default(), companion)
+    })
 }
 
 /// Whether another process holds a POSIX lock on any part of a regular file.

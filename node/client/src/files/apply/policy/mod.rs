@@ -22,7 +22,7 @@ use swarm_workspace::selector::{
     is_ignore_file, is_node_data_directory, is_reserved_name, links_on_the_way,
 };
 
-use super::overwrite::{has_record_lock, is_open_for_writing};
+use super::overwrite::{has_open_companion, has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::unsent_state::find_removal_by_unsent_state;
 use super::validate::AcceptedChange;
@@ -362,7 +362,8 @@ impl ResultPolicy<'_> {
             && accepted
                 .baseline
                 .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
-            && !self.new_name_counts.contains_key(&accepted.change.path)
+            && (!self.new_name_counts.contains_key(&accepted.change.path)
+                || has_open_companion(&accepted.target))
             && is_open_for_writing(self.tree, &accepted.target)
     }
 

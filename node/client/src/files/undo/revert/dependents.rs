@@ -10,6 +10,7 @@ use walkdir::WalkDir;
 use super::exclusions::change_time;
 use super::index::UndoLogIndex;
 use super::{DeliverySpan, PendingChange, SkipReason, StepResult};
+use crate::files::apply::has_open_companion;
 use crate::files::compound::{
     database_companions, database_of_journal, has_no_transaction, is_repository,
 };
@@ -99,6 +100,9 @@ impl<'a> DependentFileFinder<'a> {
         tolerated: RepositoryChange,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
+        if has_open_companion(path) {
+            return Err(SkipReason::OpenForWriting);
+        }
         // A backup that has been put in place keeps its old modification time.
         let is_replaced = |it: &WorkspacePath| {
             // A query leaves an empty journal.

@@ -17,9 +17,7 @@ use swarm_workspace::selector::FileSelector;
 
 use super::exclusions::change_time;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
-use crate::files::apply::{
-    has_only_appenders, interruption_point, is_open_for_writing, truncate_if_unchanged,
-};
+use crate::files::apply::{interruption_point, is_open_for_writing, truncate_if_unchanged};
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{Original, OriginalFate, RecordState, RecordedChange, UndoRecord};
 use crate::files::trash::roots::DiskSpace;
@@ -233,11 +231,10 @@ impl RunReverter<'_> {
     }
 
     /// A program that has a file open may have cached its content, as a database does, and would mix
-    /// that into the original. One that appends to a log does not. An interrupted step is finished anyway.
+    /// that into the original. A logger may append just before a truncation. An interrupted step is finished anyway.
     fn check_has_no_writer(&mut self, change: &PendingChange<'_>) -> StepResult {
         match change.entry.state == RecordState::Pending
             && is_open_for_writing(&mut self.tree, change.path)
-            && !has_only_appenders(change.path)
         {
             true => Err(SkipReason::OpenForWriting),
             false => Ok(()),

@@ -221,6 +221,7 @@ impl<'a> RunReverter<'a> {
         for changes_of_task in changes.chunk_by_mut(|a, b| a.task == b.task) {
             changes_of_task.sort_by_key(|it| it.change.seals_directory());
         }
+        let changes = with_journals_before_databases(changes);
         let mut rule_changes = Vec::from_iter(changes.iter().filter(|it| is_ignore_file(it.path)));
         for change in changes.iter().rev() {
             if !change.change.seals_directory()
@@ -530,10 +531,11 @@ impl<'a> RunReverter<'a> {
         let precedes_loss = self
             .incomplete_delivery
             .is_some_and(|it| change.delivery.end_offset < it.end_offset);
-        // In both cases the task's database stays, and its former journal would corrupt it.
+        // In each case the task's database stays, and its former journal would corrupt it.
         if only_restores
-            && (is_task_incomplete || precedes_loss)
             && let Some(database) = database_of_journal(change.path)
+            && (is_task_incomplete || precedes_loss || self.blocked_paths.contains(&database))
+            && (self.blocked_paths.contains(&database) || !self.has_restored(&database))
             && self.index.logged_times.contains_key(&database)
             && self
                 .status(&database)?
@@ -692,7 +694,9 @@ impl<'a> RunReverter<'a> {
                 return Err(SkipReason::MayBeLastCopy);
             }
             // The program's next writes would end up in the trash.
-            if current.links == 1 && is_open_for_writing(&mut self.tree, change.path) {
+            if self.count_names(change.path, &current) == 1
+                && is_open_for_writing(&mut self.tree, change.path)
+            {
                 return Err(SkipReason::OpenForWriting);
             }
         }
@@ -746,7 +750,8 @@ impl<'a> RunReverter<'a> {
                     && !self.differs_from_spare_copy(change.path, old)? =>
             {
                 self.note_return(change.path, old, &current);
-                Ok(self.remove_unneeded_link(change, old)?)
+                self.remove_unneeded_link(change, old)?;
+                self.remove_spare_link(old)
             }
             Some(_) => Err(SkipReason::Occupied),
             None if self
@@ -932,7 +937,7 @@ impl<'a> RunReverter<'a> {
         }
     }
 
-    /// Removes the trash's link to an original that was never replaced.
+    /// Removes the trash's link to an original that was never replaced or removed.
     fn remove_spare_link(&mut self, old: &Original) -> StepResult {
         if let OriginalFate::Kept(kept) = &old.fate
             && !self.is_dry_run()
@@ -1169,6 +1174,10 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
+    fn has_restored(&self, path: &WorkspacePath) -> bool {
+        self.report.actions.get(&path.display_from(&self.base)) == Some(&UndoAction::Restored)
+    }
+
     fn note(&mut self, path: &WorkspacePath, action: UndoAction) {
         self.report
             .actions
@@ -1305,6 +1314,28 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
     });
     changes.retain(|change| change.entry.state != RecordState::Undone);
     changes
+}
+
+/// Moves each removal of a journal before its task's change to the database, so that it is undone after that.
+/// In between, a query would otherwise merge the journal into the task's database.
+fn with_journals_before_databases(changes: Vec<PendingChange<'_>>) -> Vec<PendingChange<'_>> {
+    let mut latest_positions = HashMap::new();
+    let mut ranked = Vec::with_capacity(changes.len());
+    for (position, change) in changes.into_iter().enumerate() {
+        let is_kept = |old: &Original| matches!(old.fate, OriginalFate::Kept(_));
+        let database_position = database_of_journal(change.path)
+            .filter(|_| matches!(change.change, RecordedChange::Removed(old) if is_kept(old)))
+            .and_then(|database| latest_positions.get(&(change.task, database)).copied());
+        ranked.push((
+            database_position.map_or((position, 1), |it| (it, 0)),
+            change,
+        ));
+        if !matches!(change.change, RecordedChange::Metadata { .. }) {
+            latest_positions.insert((change.task, change.path.clone()), position);
+        }
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, change)| change).collect()
 }
 
 /// The user's entries below a directory.
