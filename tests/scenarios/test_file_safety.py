@@ -202,6 +202,15 @@ class TestUndo:
         assert machine.files() == {"b": "old\n"}
 
     @pytest.mark.full
+    def test_originals_outlast_the_temporary_directory_of_a_session(self, machine):
+        machine.write({"a": "old\n"})
+        session = "XDG_STATE_HOME=/proc/none TMPDIR=/tmp/session"
+        machine.succeed(f"mkdir /tmp/session; {session} swarm run rm ::: a")
+
+        machine.succeed("rm -r /tmp/session; swarm undo")
+        assert machine.read("a") == "old\n"
+
+    @pytest.mark.full
     def test_link_in_the_trash_does_not_hide_a_writer(self, machine):
         machine.succeed("swarm run --name first --once 'echo 1 > log'; ln log copy")
         machine.succeed("swarm run rm ::: copy")

@@ -14,21 +14,40 @@ fn preferred_state_directory() -> Option<PathBuf> {
     Some(base.state_dir()?.join("swarm"))
 }
 
-/// The state directory of a user who cannot write to the preferred one. It need not exist, and
+/// The state directory of a user who can write to no other. It need not exist, and
 /// another user may have created it.
 pub fn fallback_state_directory() -> PathBuf {
-    let user = rustix::process::geteuid().as_raw();
-    std::env::temp_dir().join(format!("swarm-state-{user}"))
+    state_directory_in(&std::env::temp_dir())
 }
 
-/// Returns the preferred state directory if the user can write to it, or else the fallback.
+fn state_directory_in(shared_directory: &Path) -> PathBuf {
+    let user = rustix::process::geteuid().as_raw();
+    shared_directory.join(format!("swarm-state-{user}"))
+}
+
+/// The state directories that outlast a restart and do not depend on `TMPDIR`, which may belong to one
+/// session or batch job. The preferred one is first.
+fn durable_state_directories() -> impl Iterator<Item = PathBuf> {
+    preferred_state_directory()
+        .into_iter()
+        .chain([state_directory_in(Path::new("/var/tmp"))])
+}
+
+fn all_state_directories() -> Vec<PathBuf> {
+    let mut directories = Vec::from_iter(durable_state_directories());
+    directories.push(fallback_state_directory());
+    directories.dedup();
+    directories
+}
+
+/// Returns the first state directory to which the user can write.
 ///
 /// # Errors
 ///
-/// If the fallback cannot be created, or other users can write to it.
+/// If not even the fallback can be created, or other users can write to it.
 pub fn create_state_directory() -> io::Result<PathBuf> {
-    let preferred = preferred_state_directory();
-    if let Some(directory) = preferred.filter(|it| create_private_directory(it).is_ok()) {
+    let mut durable = durable_state_directories();
+    if let Some(directory) = durable.find(|it| create_private_directory(it).is_ok()) {
         return Ok(directory);
     }
     let fallback = fallback_state_directory();
@@ -50,12 +69,11 @@ fn create_private_directory(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
 }
 
-/// Those of the two state directories that exist and belong to the user.
+/// Those of the state directories that exist and belong to the user.
 pub fn own_state_directories() -> impl Iterator<Item = PathBuf> {
     let user = rustix::process::geteuid().as_raw();
-    preferred_state_directory()
+    all_state_directories()
         .into_iter()
-        .chain([fallback_state_directory()])
         .filter(move |directory| {
             directory
                 .symlink_metadata()
@@ -65,13 +83,7 @@ pub fn own_state_directories() -> impl Iterator<Item = PathBuf> {
 
 /// Whether `directory`, which has no symbolic links, is one of the user's state directories.
 pub(crate) fn is_state_directory(directory: &Path) -> bool {
-    static CANDIDATES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
-        Vec::from_iter(
-            preferred_state_directory()
-                .into_iter()
-                .chain([fallback_state_directory()]),
-        )
-    });
+    static CANDIDATES: LazyLock<Vec<PathBuf>> = LazyLock::new(all_state_directories);
 
     // Comparing the names first saves system calls in a walk.
     CANDIDATES.iter().any(|candidate| {

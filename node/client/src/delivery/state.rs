@@ -52,7 +52,7 @@ pub fn trash_directory() -> Result<PathBuf, ApiError> {
     Ok(state_directory()?.join(TRASH_DIRECTORY))
 }
 
-/// The user's trash directories. Earlier runs may have used the other one, as when the home directory was full.
+/// The user's trash directories. Earlier runs may have used another one, as when the home directory was full.
 pub fn all_trash_directories() -> Vec<PathBuf> {
     // Another user could plant an undo log.
     let is_private = |it: &PathBuf| it.metadata().is_ok_and(|it| it.mode() & 0o002 == 0);
