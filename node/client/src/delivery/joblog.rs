@@ -11,6 +11,7 @@ use swarm_protocol::workspace::{
     CommandReport, FileTime, JobLogTarget, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
 };
 
+use crate::files::apply::{ApplyError, ChangeApplier, ClientOutputFile};
 use crate::files::destination::resolve_destination;
 use crate::frontend::{OutputSink, OutputStream};
 
@@ -22,6 +23,8 @@ const STDOUT_PATH: &str = "-";
 pub(super) struct JobLogWriter {
     path: PathBuf,
     destination: JobLogDestination,
+    /// Set if an undo reverses the writes.
+    logged_file: Option<ClientOutputFile>,
 }
 
 enum JobLogDestination {
@@ -31,24 +34,36 @@ enum JobLogDestination {
 }
 
 impl JobLogWriter {
-    /// Opens the log. A relative path starts at `working_directory`.
+    /// Opens the log. A relative path starts at `working_directory`. The `applier` keeps what it replaces.
     pub(super) fn open(
         target: &JobLogTarget,
         working_directory: &Path,
+        applier: &mut ChangeApplier,
         sink: &mut dyn OutputSink,
     ) -> Result<Self, ApiError> {
+        let mut logged_file = None;
         let destination = match target.path.to_str() {
             Some(STDOUT_PATH | "/dev/stdout" | "/dev/fd/1") => {
                 JobLogDestination::Stream(OutputStream::Stdout)
             }
             Some("/dev/stderr" | "/dev/fd/2") => JobLogDestination::Stream(OutputStream::Stderr),
-            _ => open_file(&working_directory.join(&target.path), target.append)
-                .map(|file| JobLogDestination::File(BufWriter::new(file)))
-                .map_err(|error| write_error(&target.path, &error))?,
+            _ => {
+                let path = working_directory.join(&target.path);
+                let to_error = |error: io::Error| write_error(&target.path, &error);
+                check_destination(&path, target.append).map_err(to_error)?;
+                if !is_descriptor(&path) {
+                    logged_file = applier
+                        .before_writing_output(&path, target.append)
+                        .map_err(|error| to_error(io::Error::other(error)))?;
+                }
+                let file = open_file(&path, target.append).map_err(to_error)?;
+                JobLogDestination::File(BufWriter::new(file))
+            }
         };
         let mut log = Self {
             path: target.path.clone(),
             destination,
+            logged_file,
         };
         if !target.append {
             log.write(HEADER.as_bytes(), sink)?;
@@ -99,6 +114,13 @@ impl JobLogWriter {
         flushed.map_err(|error| write_error(&self.path, &error))
     }
 
+    /// Closes a log that has been flushed, and tells an undo that it is complete.
+    pub(super) fn close(self, applier: &mut ChangeApplier) -> Result<(), ApplyError> {
+        drop(self.destination);
+        self.logged_file
+            .map_or(Ok(()), |file| applier.after_writing_output(&file))
+    }
+
     fn write(&mut self, line: &[u8], sink: &mut dyn OutputSink) -> Result<(), ApiError> {
         let written = match &mut self.destination {
             JobLogDestination::File(file) => file.write_all(line),
@@ -126,7 +148,7 @@ pub fn check_job_log(target: &JobLogTarget) -> Result<(), ApiError> {
 }
 
 /// Fails if the log would replace a file that is no job log, or reach one through a link, which a task
-/// may have planted. No undo covers the log.
+/// may have planted.
 fn check_destination(path: &Path, appends: bool) -> io::Result<()> {
     let Ok(entry) = path.symlink_metadata() else {
         let directory = path.parent().filter(|it| it.is_dir());
@@ -151,7 +173,6 @@ fn check_destination(path: &Path, appends: bool) -> io::Result<()> {
 }
 
 fn open_file(path: &Path, appends: bool) -> io::Result<File> {
-    check_destination(path, appends)?;
     // On Linux, opening a descriptor's path opens its file anew, and can truncate it.
     let appends = appends || is_descriptor(path);
     OpenOptions::new()

@@ -537,15 +537,16 @@ impl RunningSession<'_> {
                 ApiError::with_cause(ErrorCode::Failed, "cannot deliver the results", &error)
                     .hint(error.hint().unwrap_or_default())
             })?;
-        // No result may ever arrive.
-        for warning in applier.take_warnings() {
-            self.frontend.warn(sanitize(&warning));
-        }
         let client = self.session.client;
         let mut printer = TaskOutputPrinter::new(&client.frontend, self.frontend.open_output());
         let joblog = match &job.plan.output.joblog {
             Some(target) if is_in_place => Some((
-                JobLogWriter::open(target, working_directory(&job), &mut *printer.sink)?,
+                JobLogWriter::open(
+                    target,
+                    working_directory(&job),
+                    &mut applier,
+                    &mut *printer.sink,
+                )?,
                 self.node_names().await,
             )),
             Some(target) => {
@@ -557,6 +558,10 @@ impl RunningSession<'_> {
             }
             None => None,
         };
+        // No result may ever arrive.
+        for warning in applier.take_warnings() {
+            self.frontend.warn(sanitize(&warning));
+        }
         let (id, attach) = (self.session.id, &self.attach_command);
         let (redeliver, recompute) = match self.session.role {
             DeliveryRole::EmbeddedSubmitter => (self.rerun_hint(), self.rerun_hint()),

@@ -261,6 +261,14 @@ impl DeliveryWorker {
     /// Delivers the tasks that still wait for others. Those with misses fail if `ending` says so. Blocks.
     pub(super) fn finish(mut self, ending: Result<UnresolvedMisses, WorkerError>) -> WorkerOutcome {
         let error = ending.and_then(|it| self.deliver_remainder(it)).err();
+        if let Some((joblog, _)) = self.joblog.take()
+            && let Err(error) = joblog.close(&mut self.applier)
+        {
+            let cause = format_error_chain(&error);
+            let text = format!("`swarm undo` may take the job log for edited: {cause}");
+            let _standard_error_is_closed =
+                self.printer.notify(Notice::new(NoticeLevel::Warning, text));
+        }
         // Without a message to follow, standard error must stay exactly as the tasks wrote it.
         let has_problems =
             self.tally.problems.failure_count + self.tally.problems.problem_count > 0;

@@ -12,6 +12,7 @@
 //! - Nothing replaces [`Destination::Below`], sets its mode or is written beside it.
 //! - A result is applied exactly once, wherever the process is killed.
 
+mod client_output;
 mod clock;
 mod commit;
 mod coordination;
@@ -52,6 +53,7 @@ use swarm_protocol::workspace::{
 };
 use swarm_workspace::selector::{DeliveredLinks, FileSelector, is_ignore_file};
 
+pub use self::client_output::ClientOutputFile;
 use self::clock::NodeClockCheck;
 use self::commit::TaskPlan;
 pub use self::commit::finish_commits;
