@@ -33,6 +33,15 @@ CRATE = {
 }
 
 
+def private_var_tmp(machine) -> list[str]:
+    """Return options for bubblewrap that leave only the node in `/var/tmp`."""
+    node = machine.node_directory
+    options = ["--perms", "1777", "--tmpfs", "/var/tmp"]
+    for parent in reversed(node.parents):
+        options += ["--perms", "0755", "--dir", str(parent)]
+    return [*options, "--bind", str(node), str(node)]
+
+
 class TestUndo:
     def test_redo_replaces_no_original_in_the_trash(self, machine):
         machine.write({"a": "old\n"})
@@ -195,20 +204,45 @@ class TestUndo:
     @pytest.mark.full
     def test_run_in_the_fallback_state_directory_is_found(self, machine):
         machine.write({"a": "old\n", "b": "old\n"})
-        machine.succeed(
-            "swarm run rm ::: a; XDG_STATE_HOME=/proc/none swarm run rm ::: b; swarm undo"
-        )
+        line = "swarm run rm ::: a; XDG_STATE_HOME=/proc/none swarm run rm ::: b; swarm undo"
 
+        assert_succeeded(machine.start(line, mounts=private_var_tmp(machine)))
         assert machine.files() == {"b": "old\n"}
 
     @pytest.mark.full
     def test_originals_outlast_the_temporary_directory_of_a_session(self, machine):
         machine.write({"a": "old\n"})
-        session = "XDG_STATE_HOME=/proc/none TMPDIR=/tmp/session"
-        machine.succeed(f"mkdir /tmp/session; {session} swarm run rm ::: a")
+        line = """
+            set -e; mkdir /tmp/session
+            XDG_STATE_HOME=/proc/none TMPDIR=/tmp/session swarm run rm ::: a
+            rm -r /tmp/session; swarm undo
+        """
 
-        machine.succeed("rm -r /tmp/session; swarm undo")
+        assert_succeeded(machine.start(line, mounts=private_var_tmp(machine)))
         assert machine.read("a") == "old\n"
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("log", ["new", "log", "+log", "link"])
+    def test_job_log_is_undone(self, machine, log):
+        machine.succeed("swarm run --joblog log true ::: 1 2; ln -s log link")
+        listing = "find . -printf '%p %i %s %T@\\n' | sort; cat log"
+        before = machine.succeed(listing).stdout
+
+        machine.succeed(f"swarm run --joblog {log} touch ::: 3")
+        assert "touch 3" in machine.read(log.lstrip("+"))
+        machine.succeed("swarm undo")
+        assert machine.succeed(listing).stdout == before
+
+    @pytest.mark.full
+    def test_job_log_that_a_killed_client_has_replaced_is_kept(self, machine):
+        machine.succeed("swarm run --joblog log true ::: 1 2")
+        before = machine.read("log")
+
+        run = machine.start("exec swarm run --joblog log sleep ::: 0 600")
+        run.wait_until("a task is logged", lambda: "sleep 0" in machine.read("log"))
+        run.close()
+        machine.run("swarm cancel @last; swarm undo --force")
+        assert machine.read("log") == before
 
     @pytest.mark.full
     def test_link_in_the_trash_does_not_hide_a_writer(self, machine):
