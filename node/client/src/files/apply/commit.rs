@@ -312,7 +312,8 @@ impl ChangeApplier {
             }
             self.prepare(context, step, undo)?;
         }
-        self.keep_outdated_journals(context, plan)?;
+        let outdated_journals = plan.outdated_journals();
+        self.keep_outdated_journals(context, &outdated_journals)?;
         for step in &plan.placements {
             if context.is_link(step)
                 && !is_ignore_file(&step.path)
@@ -330,6 +331,7 @@ impl ChangeApplier {
             }
             // Once one file is replaced, a temporary hard link may be all that is left of it.
             undo.is_irreversible |= step.replaces.is_some();
+            self.remove_replaced_journal(context, &outdated_journals, step)?;
             self.place(context, step)?;
             undo.is_irreversible = true;
         }

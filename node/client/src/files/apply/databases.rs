@@ -7,7 +7,7 @@ use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::commit::{ObsoleteFile, RemovalStep, TaskPlan};
+use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::compound::{
@@ -18,6 +18,30 @@ use crate::files::trash::log::{OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind};
 
 impl TaskPlan {
+    /// The journals that are removed or replaced while their databases get new content.
+    pub(super) fn outdated_journals(&self) -> Vec<RemovalStep> {
+        let written = self.rewritten_paths();
+        let removed = self.removals.iter().map(|step| (&step.path, step.file));
+        let replaced = self
+            .placements
+            .iter()
+            .filter_map(|step| Some((&step.path, step.replaces?)));
+        removed
+            .chain(replaced)
+            .filter(|(path, _)| database_of_journal(path).is_some_and(|it| written.contains(&it)))
+            .map(|(path, file)| RemovalStep {
+                path: path.clone(),
+                file,
+            })
+            .collect()
+    }
+
+    fn rewritten_paths(&self) -> BTreeSet<&WorkspacePath> {
+        let placed = self.placements.iter().map(|step| &step.path);
+        let overwritten = self.overwrites.iter().map(|step| &step.path);
+        placed.chain(overwritten).collect()
+    }
+
     /// The files that get a new name as a journal or its index, or as the database beside a new journal.
     pub(super) fn linked_databases(&self) -> Vec<&WorkspacePath> {
         let databases = BTreeSet::from_iter(
@@ -107,19 +131,15 @@ impl ChangeApplier {
         Ok(())
     }
 
-    /// Links to the trash each journal that a plan removes after it has written the database. After an
+    /// Links to the trash each journal that a plan removes or replaces after it has written the database. After an
     /// interruption between the two, a query would merge and delete it.
     pub(super) fn keep_outdated_journals(
         &mut self,
         context: &PlanContext<'_>,
-        plan: &TaskPlan,
+        journals: &[RemovalStep],
     ) -> Result<(), ApplyError> {
-        let placed = plan.placements.iter().map(|step| &step.path);
-        let written =
-            BTreeSet::from_iter(placed.chain(plan.overwrites.iter().map(|step| &step.path)));
-        for RemovalStep { path, file } in &plan.removals {
-            if database_of_journal(path).is_some_and(|it| written.contains(&it))
-                && is_hot_journal(path)
+        for RemovalStep { path, file } in journals {
+            if is_hot_journal(path)
                 && !context.is_moved(path)
                 && let Ok(Some(status)) = self.tree.status(path)
                 && status.is_unchanged_since(&file.status)
@@ -134,6 +154,24 @@ impl ChangeApplier {
         Ok(())
     }
 
+    /// Removes the journal that `step` is about to replace, if it is one of the `outdated`. An undo then takes the
+    /// task's journal away before the database returns, and brings the former one back only after that.
+    pub(super) fn remove_replaced_journal(
+        &mut self,
+        context: &PlanContext<'_>,
+        outdated: &[RemovalStep],
+        step: &PlacementStep,
+    ) -> Result<(), ApplyError> {
+        if let Some(journal) = outdated.iter().find(|it| it.path == step.path)
+            && is_hot_journal(&step.path)
+            && !context.is_moved(&step.path)
+            && self.has_inode(&step.staged, step.inode)
+        {
+            let _reported_by_the_placement = self.remove(context, journal)?;
+        }
+        Ok(())
+    }
+
     /// Makes the removal of a journal whose database has been written, or the other way round, even after
     /// a problem elsewhere. The next program would merge the two, and the trash would have only one original.
     pub(super) fn remove_outdated_companions(
@@ -141,9 +179,7 @@ impl ChangeApplier {
         context: &PlanContext<'_>,
         plan: &TaskPlan,
     ) -> Result<(), ApplyError> {
-        let placed = plan.placements.iter().map(|step| &step.path);
-        let written =
-            BTreeSet::from_iter(placed.chain(plan.overwrites.iter().map(|step| &step.path)));
+        let written = plan.rewritten_paths();
         for step in &plan.removals {
             let journal = journal_of_index(&step.path);
             let companions = database_companions(journal.as_ref().unwrap_or(&step.path));

@@ -526,6 +526,43 @@ fn merge_journal_while_editing(name: &str) {
 }
 
 #[test]
+fn transaction_survives_a_query_after_any_interruption() {
+    for replaces_journal in [false, true] {
+        for points in 0.. {
+            let run = TestRun::new()
+                .sent("db", "checksumDUCK")
+                .sent("db.wal", "row");
+            let result = run.result(0).write("db", "new sum DUCK");
+            let result = match replaces_journal {
+                true => result.write("db.wal", "other"),
+                false => result.remove("db.wal"),
+            };
+            let has_finished = run_until_point(points, || {
+                run.apply(&[&result]);
+                undo_latest(&run)
+            });
+            // A query merges the journal into whichever database is beside it.
+            if let (Ok(pages), Ok(rows)) =
+                (fs::read(run.local("db")), fs::read(run.local("db.wal")))
+            {
+                fs::write(run.local("db"), [pages, rows].concat()).unwrap();
+                fs::remove_file(run.local("db.wal")).unwrap();
+            }
+
+            let kept = [run.files(), run.trashed_files()].concat();
+            let has = |file: &str| kept.iter().any(|it| it == file);
+            assert!(
+                has("db=checksumDUCKrow") || (has("db=checksumDUCK") && has("db.wal=row")),
+                "point {points}: {kept:?}"
+            );
+            if has_finished {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
 fn journal_does_not_return_to_a_database_with_a_new_mode() {
     let run = TestRun::new().sent("db", "1").sent("db-wal", "row");
     run.apply(&[&run.result(0).write("db", "2").remove("db-wal")]);
