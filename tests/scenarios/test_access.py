@@ -104,6 +104,10 @@ class TestMissesInTheProject:
             "mv d/.gitignore .r; ln -s ../.r d/.gitignore; swarm run --once 'echo > .r'",
             "mkdir -p c ~/.config/git; echo c/v > ~/.config/git/ignore; echo 1 > c/v;"
             " swarm run --once 'echo !v > c/.gitignore'",
+            "mkdir d/e; swarm run --once 'echo \\!*.state > d/e/.gitignore'; echo 1 > d/e/b.state",
+            "mkdir d/e; echo '!*' > .r; swarm run --once mv .r d/e/.gitignore; echo 1 > d/e/b.state",
+            "git init -q; echo v > .git/info/exclude; swarm run --once 'echo !v > .gitignore'; echo 1 > v",
+            "git init -q; echo v > .git/info/exclude; swarm run --once 'echo > .git/info/exclude'; echo 1 > v",
             "mkdir p; echo p/ > .gitignore; echo 1 > p/v; cd p; swarm run mv {} .. ::: v",
             "echo 1 > v; ln -s v .env; swarm run rm ::: v; rm .env; swarm undo; touch .done",
             "mkdir e; echo 1 > v; ln -s ../v e/.env; echo e/ > .gitignore",

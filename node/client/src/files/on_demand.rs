@@ -211,6 +211,13 @@ impl<'a> OnDemandKeeper<'a> {
         if let Err(error) = FileSelector::keep_patterns(self.state_directory, path) {
             self.error = Some(error);
         }
+        // However it arrives, its negations are not the user's.
+        if path
+            .file_name()
+            .is_some_and(|it| it.eq_ignore_ascii_case(b".gitignore"))
+        {
+            self.before_writing(path, false);
+        }
         self.keep_ruled_entries(path);
     }
 

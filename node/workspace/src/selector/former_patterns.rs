@@ -1,4 +1,4 @@
-//! Remembers each `.gitignore` that a task changes or removes, for the files that the user saves later (decision 0212).
+//! Remembers each of git's pattern files that a task changes or removes, for the files that the user saves later (decision 0212).
 //!
 //! Each version is a file in the state directory, whose name starts with a key for its directory.
 
@@ -22,16 +22,20 @@ pub(super) struct FormerPatterns {
 }
 
 impl FormerPatterns {
-    /// Records the current content of a `.gitignore`, if it has any.
-    pub(super) fn add(state_directory: &Path, file: &WorkspacePath) -> io::Result<()> {
+    /// Records the current content of a `file` whose patterns are anchored at `directory`, if it has any.
+    pub(super) fn add(
+        state_directory: &Path,
+        file: &WorkspacePath,
+        directory: &WorkspacePath,
+    ) -> io::Result<()> {
         let local = Some(local_path(file)).filter(|it| it.is_file());
         let content = local.and_then(|it| fs::read(it).ok()).unwrap_or_default();
-        let Some(directory) = file.parent().filter(|_| !content.is_empty()) else {
+        if content.is_empty() {
             return Ok(());
-        };
+        }
         let records = state_directory.join(FORMER_PATTERNS_DIRECTORY);
         fs::create_dir_all(&records)?;
-        for key in keys_of(&directory) {
+        for key in keys_of(directory) {
             let record = records.join(format!("{key}{}", blake3::hash(&content)));
             // It may exist, and must then not be empty for a moment.
             let mut options = File::options();
@@ -42,7 +46,7 @@ impl FormerPatterns {
         Ok(())
     }
 
-    /// The contents that the `.gitignore` of a directory has had.
+    /// The contents that the pattern files of a directory have had.
     pub(super) fn versions_in(&mut self, directory: &WorkspacePath) -> Vec<Vec<u8>> {
         let records = self.records.get_or_insert_with(|| {
             let listings = own_state_directories()

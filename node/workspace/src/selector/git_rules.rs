@@ -16,7 +16,8 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::case_folding::{CaseProbe, build_folded, fold_path};
 use super::former_patterns::FormerPatterns;
 use super::git_config::ConfiguredPatterns;
-use super::{git_syntax, identities_behind, local_path};
+use super::path_records::PathRecords;
+use super::{DELIVERED_SCRIPTS_DIRECTORY, git_syntax, identities_behind, local_path};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
 pub(super) const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
@@ -39,6 +40,8 @@ pub(super) struct GitIgnoreRules {
     /// The result of [`linked_identities`] for each directory that has been examined.
     linked_files: HashMap<WorkspacePath, Vec<(u64, u64)>>,
     former_patterns: FormerPatterns,
+    /// Has each `.gitignore` whose content a task has chosen.
+    delivered_files: PathRecords,
     case_probe: CaseProbe,
 }
 
@@ -47,7 +50,9 @@ pub(super) struct GitIgnoreRules {
 struct DirectoryPatterns {
     /// Those of the [`PATTERN_FILES`].
     own: Gitignore,
-    /// The versions of its `.gitignore` that tasks have replaced or removed.
+    /// Whether their negations lift the patterns of other files. Those that a task has written do not.
+    may_negate: bool,
+    /// The versions of the [`PATTERN_FILES`] that tasks have replaced, removed or overridden.
     former: Vec<Gitignore>,
     /// Those that the repository of a work tree configures.
     repository: Vec<Gitignore>,
@@ -69,6 +74,7 @@ impl GitIgnoreRules {
             patterns: HashMap::new(),
             linked_files: HashMap::new(),
             former_patterns: FormerPatterns::default(),
+            delivered_files: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
             case_probe: CaseProbe::default(),
         }
     }
@@ -137,7 +143,7 @@ impl GitIgnoreRules {
                 return true;
             }
             let matched = patterns.own.matched(&spelled, is_directory);
-            if !matched.is_none() {
+            if matched.is_ignore() || (matched.is_whitelist() && patterns.may_negate) {
                 return matched.is_ignore() || is_ignored_by_user;
             }
             if patterns.repository.iter().any(is_match) {
@@ -153,7 +159,20 @@ impl GitIgnoreRules {
             .entry((directory, spelling))
             .or_insert_with_key(|(directory, _)| {
                 let former_versions = self.former_patterns.versions_in(directory);
-                DirectoryPatterns::read(directory, &self.project, spelling, &former_versions)
+                let mut patterns =
+                    DirectoryPatterns::read(directory, &self.project, spelling, &former_versions);
+                let has_delivered_negation = patterns.own.num_whitelists() > 0
+                    && directory
+                        .join(b".gitignore")
+                        .is_ok_and(|it| self.delivered_files.contains(&it));
+                if has_delivered_negation {
+                    let [exclude_file, _] = PATTERN_FILES.map(|it| local_path(directory).join(it));
+                    let overridden =
+                        read_patterns(&[exclude_file], directory, &self.project, spelling);
+                    patterns.former.push(overridden);
+                    patterns.may_negate = false;
+                }
+                patterns
             })
     }
 }
@@ -185,6 +204,7 @@ impl DirectoryPatterns {
         }
         Self {
             own: read(&PATTERN_FILES.map(|name| local.join(name))),
+            may_negate: true,
             former,
             repository: repository_files.chunks(1).map(read).collect(),
             user: user_files.chunks(1).map(read).collect(),
@@ -217,6 +237,13 @@ impl Spelling {
             .or_else(|_| compile(&["*".to_owned()]))
             .unwrap_or_else(|_| Gitignore::empty())
     }
+}
+
+/// The directory at which the patterns of `file` are anchored, if that is one of the [`PATTERN_FILES`].
+pub(super) fn anchor_of(file: &WorkspacePath) -> Option<WorkspacePath> {
+    let lowercase = PathBuf::from(local_path(file).as_os_str().to_ascii_lowercase());
+    let name = PATTERN_FILES.iter().find(|it| lowercase.ends_with(it))?;
+    file.ancestors().nth(Path::new(name).components().count())
 }
 
 /// The [`identities_behind`] those of a directory's pattern files that have another name, and behind

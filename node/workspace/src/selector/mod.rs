@@ -82,7 +82,7 @@ const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
 const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
 /// What marks a file as a shell script although it is neither executable nor has a `#!` line.
 const SHELL_SCRIPT_EXTENSIONS: [&str; 3] = ["bash", "sh", "zsh"];
-/// The subdirectory of the state directory that has the paths of the scripts which tasks have written.
+/// The subdirectory of the state directory that has the paths of the scripts and `.gitignore` files which tasks have written.
 pub const DELIVERED_SCRIPTS_DIRECTORY: &str = "scripts";
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
@@ -330,20 +330,16 @@ impl FileSelector {
         self.on_demand.add_inode(state_directory, file, only_name)
     }
 
-    /// Records the patterns of a `.gitignore` that a task is about to change or remove, so that they
+    /// Records the patterns of a `.gitignore` or `.git/info/exclude` that a task is about to change or remove, so that they
     /// still apply in later jobs. Does nothing for other files.
     ///
     /// # Errors
     ///
     /// If the record in `state_directory` cannot be written.
     pub fn keep_patterns(state_directory: &Path, file: &WorkspacePath) -> std::io::Result<()> {
-        match file
-            .file_name()
-            .is_some_and(|it| it.eq_ignore_ascii_case(b".gitignore"))
-        {
-            true => FormerPatterns::add(state_directory, file),
-            false => Ok(()),
-        }
+        git_rules::anchor_of(file).map_or(Ok(()), |directory| {
+            FormerPatterns::add(state_directory, file, &directory)
+        })
     }
 
     /// Records that a task has chosen the content of a file, if that may be run as a script.
