@@ -504,7 +504,9 @@ class TestMissesElsewhere:
             ("rev $1 > $(mktemp)", True),
             ("mkdir -p ~/.cache; wc $1 > ~/.cache/index", True),
             ("mkdir -p ~/.cache; wc $1 > ~/.cache/$1.n; echo done", True),
-            ("t=$(mktemp); cp $1 $t; echo done >> index", False),
+            ("cp $1 $(mktemp /tmp/shard-XXXXXX); echo done >> index", True),
+            ("mkdir -p ~/.cache/tool; touch ~/.cache/tool/seen; echo done", True),
+            ("t=$(mktemp); cp $1 $t; rm $t; echo done >> index", False),
             (
                 "mkdir -p ~/.cache; gzip < $1 > ~/.cache/f00; echo f00 > ref; rm $1",
                 True,
@@ -647,11 +649,11 @@ class TestMissesElsewhere:
 class TestStateOfTheMachine:
     @pytest.mark.parametrize("test", ["grep -s a $f", "false"])
     def test_ledger_among_the_caches_is_reported(self, machine, test):
-        step = f"mkdir -p ~/.cache; f=~/.cache/$1; {test} || echo a >> $f; echo done"
+        step = f"mkdir -p ~/.cache/pip; f=~/.cache/pip/$1; {test} || echo a >> $f; echo done"
         machine.write({"step": script(step)})
 
         run = machine.succeed("swarm run ./step ::: seen")
-        assert (".cache/seen" in run.stderr) == (test != "false")
+        assert ("pip/seen" in run.stderr) == (test != "false")
 
     @pytest.mark.parametrize("name", ["a", "helper"])
     def test_bytecode_that_is_the_only_product_is_reported(self, machine, name):
@@ -1311,14 +1313,6 @@ class TestSharedFiles:
             machine.run("swarm run ./archive ::: notes.txt"), f".attic/{name}"
         )
         assert machine.read("notes.txt") == "1"
-
-    @pytest.mark.parametrize("result", ["$entry", "$entry > page", "done"])
-    def test_cache_entry_that_a_result_names_is_reported(self, machine, result):
-        line = f"mkdir -p ~/.cache; entry=~/.cache/$$; date > $entry; echo {result}"
-        machine.write({"thumbnail": script(line)})
-
-        run = machine.succeed("swarm run --once ./thumbnail")
-        assert (".cache/" in run.stderr) == (result != "done")
 
     @pytest.mark.parametrize(
         "test",

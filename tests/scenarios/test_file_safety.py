@@ -1474,7 +1474,7 @@ class TestDroppedHalves:
         assert machine.read("a") == "1\n"
 
     def test_temporary_files_and_caches_get_no_warning(self, machine):
-        script = "mkdir -p ~/.cache; date | tee $(mktemp) $(mktemp -d)/a ~/.cache/a /tmp/a; rm /tmp/a"
+        script = "mkdir -p ~/.cache/pip; t=$(mktemp); date | tee ~/.cache/pip/a /tmp/a; rm /tmp/a"
         machine.write({"work": f"#!/bin/sh\n{script}; flock /tmp/guard true\n"})
 
         assert machine.succeed("swarm run --once ./work").stderr == ""

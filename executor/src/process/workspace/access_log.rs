@@ -66,12 +66,12 @@ impl WorkspaceTree {
         })
     }
 
-    /// The log for the report of a task that has made these changes, and printed `output`.
+    /// The log for the report of a task that has made these changes, and may have printed something.
     pub(super) fn access_log(
         &mut self,
         changes: &[FileChange],
         has_failed: bool,
-        output: &[u8],
+        has_output: bool,
     ) -> Option<AccessLog> {
         let definition = &self.definition;
         let is_changed =
@@ -136,12 +136,11 @@ impl WorkspaceTree {
         if !has_failed {
             log.missing_software.clear();
         }
-        let has_other_effect = has_failed || !changes.is_empty() || !output.is_empty();
+        let has_other_effect = has_failed || !changes.is_empty() || has_output;
         log.discarded_file = self
-            .find_discarded_file(output, changes)
-            .or_else(|| self.find_discarded_copy(changes))
-            .or_else(|| self.find_referenced_cache_entry(output, changes))
-            .or_else(|| self.find_discarded_product(has_other_effect));
+            .find_lasting_scratch_file()
+            .or_else(|| self.find_other_scratch_file())
+            .or_else(|| self.find_product_in_cache().filter(|_| !has_other_effect));
         Some(log)
     }
 
@@ -321,13 +320,9 @@ impl WorkspaceTree {
         paths.find(|path| self.root.status(path).is_ok_and(|it| it.is_some()))
     }
 
-    /// A file that the task has left in scratch space, and that may be meant to last. One of
-    /// `mktemp` counts if the task's `output` or one of its `changes` names it.
-    pub(super) fn find_discarded_file(
-        &mut self,
-        output: &[u8],
-        changes: &[FileChange],
-    ) -> Option<WorkspacePath> {
+    /// A file that the task has left in scratch space, where it would last on the submitter's machine: in
+    /// no cache, and not from `mktemp`.
+    pub(super) fn find_lasting_scratch_file(&mut self) -> Option<WorkspacePath> {
         let manifest = &self.definition.manifest;
         let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
             // A list that is consulted and extended cannot be rebuilt, even if it lies among the caches.
@@ -335,42 +330,54 @@ impl WorkspaceTree {
             self.is_discarded_write(path, kinds) && (is_ledger || !manifest.is_rebuilt(path))
         };
         let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
-        let mut text = None;
-        paths.find(|path| {
-            self.may_be_result(path)
-                && self.private_temporary_around(path).is_none_or(|top| {
-                    text.get_or_insert_with(|| self.result_text(output, changes))
-                        .contains(&top.to_string())
-                })
-        })
+        paths.find(|path| self.may_be_result(path) && !self.is_private_temporary(path))
     }
 
-    /// One of the first files that the task has left in a cache, if its `output` or `changes` name it.
-    fn find_referenced_cache_entry(
-        &mut self,
-        output: &[u8],
-        changes: &[FileChange],
-    ) -> Option<WorkspacePath> {
-        let is_entry = |path: &WorkspacePath, kinds| {
-            self.is_discarded_write(path, kinds) && self.definition.manifest.is_rebuilt(path)
+    /// Any file that the task has left in scratch space, except for the state of well-known programs. Nothing
+    /// tells whether the user will look for it.
+    fn find_other_scratch_file(&mut self) -> Option<WorkspacePath> {
+        let manifest = &self.definition.manifest;
+        let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
+            self.is_discarded_write(path, kinds) && !manifest.is_state_of_known_program(path)
         };
-        let paths = self.recorder.as_ref()?.log(is_entry).paths.into_keys();
-        let mut text = None;
-        paths.take(USED_INPUTS_MAX).find(|path| {
-            self.root
-                .status(path)
-                .is_ok_and(|it| it.is_some_and(|it| it.file_type.is_file()))
-                && text
-                    .get_or_insert_with(|| self.result_text(output, changes))
-                    .contains(&path.to_string())
+        let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
+        paths.find(|path| {
+            self.may_be_result(path) && (self.has_content(path) || !self.is_private_temporary(path))
         })
     }
 
-    /// The task's `output`, and what it has written to files, the smallest first.
-    pub(super) fn result_text(&mut self, output: &[u8], changes: &[FileChange]) -> String {
+    /// A file in a well-known cache that is named after an item.
+    fn find_product_in_cache(&mut self) -> Option<WorkspacePath> {
+        let manifest = &self.definition.manifest;
+        let may_be_product = |path: &WorkspacePath, kinds: AccessKinds| {
+            let mut item_stems = self
+                .task
+                .items
+                .iter()
+                .map(|it| it.file_name().and_then(stem));
+            kinds.contains(AccessKinds::WRITTEN)
+                && manifest.is_in_removable_cache(&self.task, path)
+                && item_stems.any(|it| it == path.file_name().and_then(stem))
+        };
+        let mut paths = self
+            .recorder
+            .as_ref()?
+            .log(may_be_product)
+            .paths
+            .into_keys();
+        paths.find(|path| self.has_content(path))
+    }
+
+    fn has_content(&mut self, path: &WorkspacePath) -> bool {
+        let status = self.root.status(path).ok().flatten();
+        status.is_some_and(|it| it.file_type.is_file() && it.len > 0)
+    }
+
+    /// What the task has written to files, the smallest first.
+    pub(super) fn result_text(&mut self, changes: &[FileChange]) -> String {
         let mut written = Vec::from_iter(changes.iter().filter(|it| it.content_len() > 0));
         written.sort_by_key(|it| it.content_len());
-        let mut text = output.to_vec();
+        let mut text = Vec::new();
         let mut remaining = RESULT_TEXT_BYTES_MAX;
         for change in written {
             let len = change.content_len();
@@ -385,73 +392,6 @@ impl WorkspaceTree {
             });
         }
         String::from_utf8_lossy(&text).into_owned()
-    }
-
-    /// A file of `mktemp` or in `~/.cache` that may be the task's backup of one that it has read, and then
-    /// removed or replaced.
-    fn find_discarded_copy(&mut self, changes: &[FileChange]) -> Option<WorkspacePath> {
-        let originals = Vec::from_iter(changes.iter().filter(|it| {
-            matches!(
-                it.kind,
-                FileChangeKind::Remove | FileChangeKind::Write { .. }
-            ) && self.entry(&it.path).is_some()
-                && self.kinds(&it.path).contains(AccessKinds::READ)
-        }));
-        if originals.is_empty() {
-            return None;
-        }
-        let lengths = BTreeSet::from_iter(
-            originals
-                .iter()
-                .filter_map(|it| self.created.get(&it.path))
-                .map(|it| it.status.len),
-        );
-        let is_discarded = |path: &WorkspacePath, kinds| self.is_discarded_write(path, kinds);
-        let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
-        paths.find(|path| {
-            let is_related = !self.definition.manifest.is_rebuilt(path)
-                || originals
-                    .iter()
-                    .any(|it| it.kind == FileChangeKind::Remove || is_named_after(path, &it.path));
-            let status = self.root.status(path).ok().flatten();
-            status.is_some_and(|it| {
-                it.file_type.is_file() && it.len > 0 && (is_related || lengths.contains(&it.len))
-            })
-        })
-    }
-
-    /// A file of `mktemp` or in a cache that may be what the task was run for, because it is named
-    /// after an item or is all that the task has produced.
-    fn find_discarded_product(&mut self, has_other_effect: bool) -> Option<WorkspacePath> {
-        let is_named_after_item = |path: &WorkspacePath| {
-            let mut items = self.task.items.iter();
-            self.definition.manifest.is_rebuilt(path)
-                && items
-                    .any(|item| path.file_name().and_then(stem) == item.file_name().and_then(stem))
-        };
-        let may_be_product = |path: &WorkspacePath, kinds: AccessKinds| {
-            if self.is_discarded_write(path, kinds) {
-                return !has_other_effect || is_named_after_item(path);
-            }
-            // Any import fills `__pycache__`, so there it takes both.
-            !has_other_effect
-                && kinds.contains(AccessKinds::WRITTEN)
-                && self
-                    .definition
-                    .manifest
-                    .is_in_removable_cache(&self.task, path)
-                && is_named_after_item(path)
-        };
-        let mut paths = self
-            .recorder
-            .as_ref()?
-            .log(may_be_product)
-            .paths
-            .into_keys();
-        paths.find(|path| {
-            let status = self.root.status(path).ok().flatten();
-            status.is_some_and(|it| it.file_type.is_file() && it.len > 0)
-        })
     }
 
     fn is_discarded_write(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
@@ -498,12 +438,12 @@ impl WorkspaceTree {
         status.file_type.is_symlink() || (status.file_type.is_file() && !is_lock_file)
     }
 
-    /// The entry of `/tmp` that a path is or lies in, if that was created as `mkstemp` and `mkdtemp` do.
-    fn private_temporary_around(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
+    /// Whether a path is or lies in an entry of `/tmp` that was created as `mkstemp` and `mkdtemp` do.
+    fn is_private_temporary(&mut self, path: &WorkspacePath) -> bool {
         let is_top = |it: &WorkspacePath| it.parent().is_some_and(|it| it.is_temporary_directory());
-        path.ancestors().find(is_top).filter(|top| {
-            let status = self.root.status(top).ok().flatten();
-            let kinds = self.kinds(top);
+        path.ancestors().find(is_top).is_some_and(|top| {
+            let status = self.root.status(&top).ok().flatten();
+            let kinds = self.kinds(&top);
             kinds.contains(AccessKinds::EXCLUSIVE)
                 && !kinds.contains(AccessKinds::RENAMED_TO)
                 && status.is_some_and(|it| it.mode & 0o077 == 0)

@@ -40,8 +40,6 @@ use crate::{CheckpointOptions, link_temporarily};
 const BACKGROUND_PROCESSES_FLAG: i32 = 256;
 /// What it adds if it has deleted files in `/dev/shm`, other than semaphores and OpenMP's.
 const SHARED_MEMORY_FLAG: i32 = 512;
-/// How much of a task's output is searched for the paths of its temporary files.
-const SEARCHED_OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// How much of a failed sandbox's standard error is quoted in the error.
 const STARTUP_MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -237,8 +235,7 @@ impl WorkspaceTaskRunner<'_> {
             recorder.check_file_list_limit()?;
         }
         let is_cancelled = || self.attempt.is_stopped();
-        let output_len = self.output[0].metadata()?.len();
-        let has_output = output_len > 0;
+        let has_output = self.output[0].metadata()?.len() > 0;
         let scanned = scan(
             &mut state.tree,
             started..=finished,
@@ -251,9 +248,9 @@ impl WorkspaceTaskRunner<'_> {
             .extend(discarded.map(WorkspaceViolation::ForbiddenWrite));
         let root = state.tree.root.try_clone()?;
         let has_failed = log.has_failed || log.reports.iter().any(|it| !it.status.is_success());
-        let mut output = vec![0; output_len.min(SEARCHED_OUTPUT_BYTES_MAX) as usize];
-        self.output[0].read_exact_at(&mut output, 0)?;
-        let mut accesses = state.tree.access_log(&scanned.changes, has_failed, &output);
+        let mut accesses = state
+            .tree
+            .access_log(&scanned.changes, has_failed, has_output);
         if let Some((destination, accesses)) = log.shared_memory_directory.zip(accesses.as_mut()) {
             accesses.discarded_file = Some(destination.clone());
             if let Some(path) = state.tree.find_consumed_file(&scanned.changes) {

@@ -33,6 +33,29 @@ const CACHE_NAMES: [&str; 5] = [
 const HOST_NAME_BYTES_MAX: usize = 64;
 /// The default of `XDG_CACHE_HOME`.
 const HOME_CACHE_NAME: &str = ".cache";
+/// The directories in it that common programs fill as a side effect. An entry only saves a warning.
+const KNOWN_HOME_CACHES: [&str; 20] = [
+    "ImageMagick",
+    "black",
+    "ccache",
+    "dconf",
+    "deno",
+    "fontconfig",
+    "go-build",
+    "gstreamer-1.0",
+    "jedi",
+    "matplotlib",
+    "mesa_shader_cache",
+    "mesa_shader_cache_db",
+    "node",
+    "numba",
+    "pip",
+    "pylint",
+    "snakemake",
+    "swarm",
+    "typescript",
+    "uv",
+];
 /// Starts the name of a temporary directory that every Java program lists.
 const JVM_STATISTICS_PREFIX: &[u8] = b"hsperfdata_";
 /// The temporary file in which ONNX Runtime keeps the id of its telemetry session.
@@ -432,6 +455,17 @@ impl WorkspaceManifest {
         path.ancestors()
             .take_while(outside_working_directory)
             .any(is_cache)
+    }
+
+    /// Like [`Self::is_rebuilt`], but in `~/.cache` only for the directories of common programs. Scripts also keep
+    /// results and records there.
+    pub fn is_state_of_known_program(&self, path: &WorkspacePath) -> bool {
+        let in_home = self.home.as_ref().and_then(|home| path.strip_prefix(home));
+        let cache_name = in_home.and_then(|it| it.split(|byte| *byte == b'/').nth(1));
+        let is_known = KNOWN_HOME_CACHES
+            .iter()
+            .any(|it| Some(it.as_bytes()) == cache_name);
+        self.is_rebuilt(path) && (is_known || !self.is_in_home_cache(path))
     }
 
     pub(super) fn is_in_home_cache(&self, path: &WorkspacePath) -> bool {

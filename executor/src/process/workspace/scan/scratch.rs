@@ -74,7 +74,7 @@ impl WorkspaceScanner<'_> {
             }
             let text = text.get_or_insert_with(|| {
                 let changes = Vec::from_iter(self.changes.values().cloned());
-                self.tree.result_text(&[], &changes)
+                self.tree.result_text(&changes)
             });
             let reference = match path.file_name().and_then(stem) {
                 Some(name)
@@ -112,7 +112,7 @@ impl WorkspaceScanner<'_> {
     ) {
         // What is left in `/tmp` is more often an intermediate file, unless it is an archive, and a file
         // with an unrelated name is a program's state. Both get only a warning.
-        let discarded = self.tree.find_discarded_file(&[], &[]);
+        let discarded = self.tree.find_lasting_scratch_file();
         let may_lose_result = discarded.as_ref().is_some_and(|it| {
             (is_archive(it) || !is_temporary(it))
                 && displaced
