@@ -245,6 +245,20 @@ class TestUndo:
         assert machine.read("log") == before
 
     @pytest.mark.full
+    def test_trash_that_has_moved_with_its_mount_is_named(self, machine):
+        machine.write({"disk/a": "old\n", "b/other": "", "c/other": ""})
+
+        def run_with_disk_at(directory, line):
+            mount = ["--bind", str(machine.path("disk")), f"{HOME}/project/{directory}"]
+            return machine.start(f"cd {directory}; {line}", mounts=mount)
+
+        assert_succeeded(run_with_disk_at("b", "swarm run --name first rm ::: a"))
+        undo = run_with_disk_at("c", "swarm undo first --force")
+        assert_failed(undo, "/c/.swarm-trash-", "former names")
+        assert_succeeded(run_with_disk_at("b", "swarm undo first"))
+        assert machine.read("disk/a") == "old\n"
+
+    @pytest.mark.full
     def test_link_in_the_trash_does_not_hide_a_writer(self, machine):
         machine.succeed("swarm run --name first --once 'echo 1 > log'; ln log copy")
         machine.succeed("swarm run rm ::: copy")

@@ -8,6 +8,7 @@
 //! Invariant: only directories with a [trash name](is_trash_name) are ever deleted.
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -432,6 +433,25 @@ pub(super) fn all_roots(main_root: &Path) -> Vec<PathBuf> {
     [main_root.to_owned()].into_iter().chain(others).collect()
 }
 
+/// The directory of a run in a root around `directory` that has moved since it was created, together with
+/// its parent. The paths in the run's log do not lead there.
+pub(in crate::files) fn find_displaced_run(
+    main_root: &Path,
+    run_name: &OsStr,
+    directory: &Path,
+) -> Option<PathBuf> {
+    let known_roots = all_roots(main_root);
+    let roots = directory.ancestors().map(root_in);
+    roots
+        .filter(|root| !known_roots.contains(root))
+        .map(|root| root.join(run_name))
+        .find(|run| run.is_dir())
+}
+
+fn root_in(parent: &Path) -> PathBuf {
+    parent.join(format!(".{TRASH_NAME_PREFIX}{}", geteuid().as_raw()))
+}
+
 fn link_to(main_root: &Path, root: &Path) -> PathBuf {
     let name = Hash::of(root.as_os_str().as_bytes()).to_hex();
     main_root.join(LINKS_DIRECTORY).join(&name[..16])
@@ -445,7 +465,7 @@ fn remove_root_if_empty(root: &Path) -> io::Result<()> {
 }
 
 fn create_root_in(parent: &Path, main_root: &Path) -> io::Result<PathBuf> {
-    let root = parent.join(format!(".{TRASH_NAME_PREFIX}{}", geteuid().as_raw()));
+    let root = root_in(parent);
     // The trash is no change to the user's directory, even if the process is killed after creating it.
     let saved_time = link_to(main_root, &root).with_extension(SAVED_TIME_EXTENSION);
     let mut modified = fs::metadata(parent)?.modified()?;

@@ -27,7 +27,7 @@ use super::trash::log::{
     DeliveryRecord, LOG_NAME, LogEntry, OriginalFate, RecordedChange, UndoLog, UndoRecord,
     entries_since_undo,
 };
-use super::trash::roots::list_runs;
+use super::trash::roots::{find_displaced_run, list_runs};
 use super::trash::{DeliveredJob, RunTrash};
 use super::tree::{FileStatus, as_std_path, to_workspace_path};
 
@@ -253,6 +253,16 @@ fn undo_log(run: &LoggedRun, request: &UndoRequest<'_>) -> Result<UndoReport, Un
             "cannot undo the run's earlier changes, because the trash was emptied after them"
                 .to_owned(),
         );
+    }
+    let run_name = run.directory.file_name().unwrap_or_default();
+    if !report.skipped.is_empty()
+        && let Some(originals) = find_displaced_run(request.trash, run_name, request.directory)
+    {
+        report.warnings.push(format!(
+            "the run's originals are in `{}`, which has moved since; they can be restored once the directories \
+             around it have their former names",
+            originals.display()
+        ));
     }
     Ok(UndoReport {
         jobs,
