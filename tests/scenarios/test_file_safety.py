@@ -234,6 +234,26 @@ class TestUndo:
         assert machine.succeed(listing).stdout == before
 
     @pytest.mark.full
+    @pytest.mark.parametrize("log", ["new", "log", "+log"])
+    def test_lines_that_others_add_to_a_job_log_stay(self, machine, log):
+        machine.succeed("swarm run --joblog log true ::: 1")
+        name = log.lstrip("+")
+        note = f"(until grep -q 'sleep 0' {name}; do :; done; echo note >> {name}) &"
+
+        machine.run(f"{note} swarm run --joblog {log} sleep ::: 0 1; wait; swarm undo")
+        assert "note\n" in machine.read(name)
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("removal", ["rm twin", "swarm run rm ::: twin"])
+    def test_later_lines_return_once_the_other_link_is_gone(self, machine, removal):
+        machine.write({"log": "old\n"})
+        edit = "swarm run --name edit sed -i s/old/new/ ::: log"
+
+        machine.succeed(f"ln log twin; exec 7>> log; {edit}; echo later >&7")
+        assert_failed(machine.run(f"{removal}; swarm undo edit"), "has been edited")
+        assert machine.read("log") == "old\nlater\n"
+
+    @pytest.mark.full
     def test_job_log_that_a_killed_client_has_replaced_is_kept(self, machine):
         machine.succeed("swarm run --joblog log true ::: 1 2")
         before = machine.read("log")

@@ -2,14 +2,14 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read as _, Write};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use swarm_api::{ApiError, ErrorCode};
-use swarm_protocol::AttemptStatus;
 use swarm_protocol::workspace::{
     CommandReport, FileTime, JobLogTarget, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
 };
+use swarm_protocol::{AttemptStatus, Hash};
 
 use crate::files::apply::{ApplyError, ChangeApplier, ClientOutputFile};
 use crate::files::destination::resolve_destination;
@@ -25,6 +25,8 @@ pub(super) struct JobLogWriter {
     destination: JobLogDestination,
     /// Set if an undo reverses the writes.
     logged_file: Option<ClientOutputFile>,
+    /// Has all that has been written.
+    content: blake3::Hasher,
 }
 
 enum JobLogDestination {
@@ -64,6 +66,7 @@ impl JobLogWriter {
             path: target.path.clone(),
             destination,
             logged_file,
+            content: blake3::Hasher::new(),
         };
         if !target.append {
             log.write(HEADER.as_bytes(), sink)?;
@@ -117,11 +120,13 @@ impl JobLogWriter {
     /// Closes a log that has been flushed, and tells an undo that it is complete.
     pub(super) fn close(self, applier: &mut ChangeApplier) -> Result<(), ApplyError> {
         drop(self.destination);
+        let content = Hash::from_bytes(*self.content.finalize().as_bytes());
         self.logged_file
-            .map_or(Ok(()), |file| applier.after_writing_output(&file))
+            .map_or(Ok(()), |file| applier.after_writing_output(&file, content))
     }
 
     fn write(&mut self, line: &[u8], sink: &mut dyn OutputSink) -> Result<(), ApiError> {
+        self.content.update(line);
         let written = match &mut self.destination {
             JobLogDestination::File(file) => file.write_all(line),
             JobLogDestination::Stream(stream) => sink.write(*stream, line),
@@ -178,7 +183,8 @@ fn open_file(path: &Path, appends: bool) -> io::Result<File> {
     OpenOptions::new()
         .create(true)
         .write(true)
-        .append(appends)
+        // Another program may add lines too.
+        .custom_flags(libc::O_APPEND)
         .truncate(!appends)
         .open(path)
 }

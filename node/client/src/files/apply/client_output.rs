@@ -2,9 +2,10 @@
 //!
 //! If the client is killed, the file's last state is unknown, and its original needs `swarm undo --force`.
 
-use std::io;
+use std::io::{self, Seek as _, SeekFrom};
 use std::path::Path;
 
+use rustix::fs::OFlags;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 
@@ -20,6 +21,8 @@ pub struct ClientOutputFile {
     /// Has no steps. It only sets the file's changes apart from those of tasks.
     plan: TaskPlan,
     is_new: bool,
+    /// Where the client's bytes start.
+    offset: u64,
 }
 
 impl ChangeApplier {
@@ -88,31 +91,52 @@ impl ChangeApplier {
             path: path.clone(),
             plan,
             is_new: status.is_none(),
+            offset: status.filter(|_| appends).map_or(0, |it| it.len),
         }))
     }
 
-    /// Logs the state in which the client leaves a file.
+    /// Logs the state in which the client leaves a file, to which it has written bytes with the hash `content`. If
+    /// another program has written to it too, an undo finds no such state, and keeps the file.
     ///
     /// # Errors
     ///
-    /// If the undo log cannot be written.
-    pub fn after_writing_output(&mut self, file: &ClientOutputFile) -> Result<(), ApplyError> {
-        let ClientOutputFile { path, plan, is_new } = file;
+    /// If the file cannot be read, or the undo log cannot be written.
+    pub fn after_writing_output(
+        &mut self,
+        file: &ClientOutputFile,
+        content: Hash,
+    ) -> Result<(), ApplyError> {
+        let ClientOutputFile { path, plan, .. } = file;
+        let at = ApplyError::at(path);
+        let status = self.tree.status(path).map_err(&at)?;
+        let Some(new) = status.filter(|it| it.kind == LocalFileKind::Regular) else {
+            return Ok(());
+        };
+        if self.hash_from(path, file.offset).map_err(&at)? != content {
+            return Ok(());
+        }
         self.trash.lock().begin_batch(&self.delivery);
-        let logged = match self.tree.status(path).map_err(ApplyError::at(path))? {
-            Some(new) if *is_new => {
-                let change = RecordedChange::Placed {
-                    new,
-                    old: None,
-                    content: None,
-                    is_excluded: self.is_excluded(path, &new),
-                };
-                self.log(&self.context(plan), path, change)
-            }
-            _ => self.log_written(path),
+        let logged = if file.is_new {
+            let change = RecordedChange::Placed {
+                new,
+                old: None,
+                content: Some(content),
+                is_excluded: self.is_excluded(path, &new),
+            };
+            self.log(&self.context(plan), path, change)
+        } else {
+            let logged = self.trash.lock().log_written(path, new);
+            logged.map_err(ApplyError::UndoLog)
         };
         self.end_batch();
         logged
+    }
+
+    fn hash_from(&mut self, path: &WorkspacePath, offset: u64) -> io::Result<Hash> {
+        let mut file = self.tree.open(path, OFlags::RDONLY)?;
+        file.seek(SeekFrom::Start(offset))?;
+        let hash = blake3::Hasher::new().update_reader(file)?.finalize();
+        Ok(Hash::from_bytes(*hash.as_bytes()))
     }
 }
 
