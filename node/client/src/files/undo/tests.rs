@@ -1136,10 +1136,13 @@ fn repeated_undo_names_an_edit_that_is_only_in_the_trash() {
         fs::hard_link(run.local("b"), run.local("twin")).unwrap();
         run.apply(&[&run.result(0).remove("a").remove("b")]);
         fs::write(run.local("twin"), "edited").unwrap();
-        fs::remove_file(run.local("twin")).unwrap();
         if run_until_point(points, || undo_latest(&run)) {
             break;
         }
+        if !run.local("b").exists() {
+            continue;
+        }
+        fs::remove_file(run.local("twin")).unwrap();
 
         let warnings = undo_latest(&run).warnings.concat();
         assert!(warnings.contains("`b` has been edited"), "point {points}");

@@ -359,7 +359,7 @@ impl<'a> RunReverter<'a> {
         let (mut missing_lengths, mut converting_tasks) = (HashSet::new(), HashSet::new());
         let mut has_missing_original = false;
         for change in changes {
-            if self.is_lost_shared_file(change) {
+            if matches!(change.change, RecordedChange::RemovedShared) {
                 converting_tasks.insert(change.task);
                 has_missing_original = true;
             }
@@ -379,11 +379,6 @@ impl<'a> RunReverter<'a> {
                 self.possible_last_copies.insert(change.entry.offset);
             }
         }
-    }
-
-    fn is_lost_shared_file(&mut self, change: &PendingChange<'_>) -> bool {
-        matches!(change.change, RecordedChange::RemovedShared)
-            && !matches!(self.status(change.path), Ok(Some(_)))
     }
 
     /// Whether an original is in the trash, or was only moved.
@@ -461,7 +456,7 @@ impl<'a> RunReverter<'a> {
         };
         let mut is_incomplete = false;
         for change in changes {
-            if self.is_lost_shared_file(change) {
+            if matches!(change.change, RecordedChange::RemovedShared) {
                 is_incomplete = true;
                 self.incomplete_delivery.get_or_insert(change.delivery);
                 let path = change.path.display_from(&self.base);
@@ -594,8 +589,7 @@ impl<'a> RunReverter<'a> {
                 Some(_) => Err(SkipReason::Changed),
                 None => Err(SkipReason::Missing),
             },
-            // The user has put the file back, or its task would be incomplete.
-            RecordedChange::RemovedShared => Ok(()),
+            RecordedChange::RemovedShared => Err(SkipReason::Consequence),
             RecordedChange::CreatedDirectory => self.remove_directory(change, current),
             RecordedChange::RemovedDirectory { mode, attributes } => {
                 self.create_directory(change, current, *mode, attributes.as_ref())
@@ -811,7 +805,9 @@ impl<'a> RunReverter<'a> {
         if let OriginalFate::Kept(kept) = &old.fate
             && *kept != source
         {
-            if old.status.links > 1 {
+            // Its other names may be gone by now, or in the trash too.
+            let edited = self.status(kept)?;
+            if edited.is_some_and(|it| self.count_names(kept, &it) > 1) {
                 self.warn_about_edited_original(path, kept);
             } else {
                 // The program may still be writing, and no other name leads to its data.
