@@ -29,6 +29,7 @@ use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// How many records of each kind that protect files are kept beyond that. A project may rest for years.
 const PROTECTIVE_RECORDS_MAX: usize = 10_000;
+const RECORD_NAME_BYTES_MIN: usize = 16;
 /// The subdirectory with one file for each submission.
 const RECORDS_DIRECTORY: &str = "submitted";
 const TRASH_DIRECTORY: &str = "trash";
@@ -200,7 +201,8 @@ pub(super) fn remove_expired_records(directory: &Path) {
 
 /// Removes the expired records, apart from the `kept_count` that were used last.
 fn remove_surplus_records(directory: &Path, kept_count: usize) {
-    let entries = Vec::from_iter(fs::read_dir(directory).into_iter().flatten().flatten());
+    let mut entries = Vec::from_iter(fs::read_dir(directory).into_iter().flatten().flatten());
+    entries.retain(|it| is_record_name(it.file_name().as_bytes()));
     if entries.len() <= kept_count {
         return;
     }
@@ -213,6 +215,14 @@ fn remove_surplus_records(directory: &Path, kept_count: usize) {
     for (_, record) in expired.iter().skip(kept_count) {
         let _retried_by_the_next_run = fs::remove_file(record);
     }
+}
+
+/// Records are named after hashes and inodes. `XDG_STATE_HOME` may lead to a directory with other files.
+fn is_record_name(name: &[u8]) -> bool {
+    name.len() >= RECORD_NAME_BYTES_MIN
+        && name
+            .iter()
+            .all(|it| it.is_ascii_hexdigit() || b"-.".contains(it))
 }
 
 pub(super) fn state_error(path: &Path, error: &io::Error) -> ApiError {
@@ -230,14 +240,15 @@ mod tests {
     #[test]
     fn only_the_oldest_expired_records_are_surplus() {
         let directory = tempfile::tempdir().unwrap();
-        for lifetimes in [0, 2, 3, 4] {
-            let record = fs::File::create(directory.path().join(lifetimes.to_string())).unwrap();
+        let names = ["0", "2", "3", "4", "notes"].map(|it| directory.path().join(it.repeat(32)));
+        for (name, lifetimes) in names.iter().zip([0, 2, 3, 4, 5]) {
+            let record = fs::File::create(name).unwrap();
             let last_use = SystemTime::now() - RECORD_LIFETIME * lifetimes;
             record.set_modified(last_use).unwrap();
         }
 
         remove_surplus_records(directory.path(), 2);
-        let exists = ["0", "2", "3", "4"].map(|it| directory.path().join(it).exists());
-        assert_eq!(exists, [true, true, true, false]);
+        let exists = names.map(|it| it.exists());
+        assert_eq!(exists, [true, true, true, false, true]);
     }
 }
