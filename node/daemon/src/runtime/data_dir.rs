@@ -5,6 +5,7 @@
 //! directory private.
 
 use super::disk::{BLOBS_DIR, RECORDS_DIR};
+use super::lock::{DataDirLockHolder, LOCK_NAME};
 use crate::network::KEY_FILE;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -15,8 +16,8 @@ use std::path::{Path, PathBuf};
 const LEFT_DIR: &str = "left";
 /// The data directory's permissions: owner only.
 const MODE: u32 = 0o700;
-/// Marker files, at least one of which exists in every data directory.
-const MARKER_FILES: [&str; 3] = ["lock", "identity.key", "db/CURRENT"];
+/// Files that only a data directory has. Before they exist, its lock file names a node.
+const MARKER_FILES: [&str; 2] = ["identity.key", "db/CURRENT"];
 /// The entry that a freshly created file system contains, which does not count as an unrelated
 /// file.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -88,14 +89,23 @@ pub fn check(dir: &Path) -> Result<(), InvalidDataDirError> {
 /// Returns the name of an unrelated file, unless the directory is already a data directory. Hidden
 /// files are ignored.
 fn find_unrelated_file(dir: &Path) -> Option<String> {
-    if MARKER_FILES.iter().any(|name| dir.join(name).exists()) {
+    if MARKER_FILES.iter().any(|name| dir.join(name).exists())
+        || DataDirLockHolder::of(dir).is_some()
+    {
         return None;
     }
+    // A node may have been killed before it could record itself.
+    let has_new_lock = dir
+        .join(LOCK_NAME)
+        .metadata()
+        .is_ok_and(|it| it.is_file() && it.len() == 0);
     let mut names = fs::read_dir(dir)
         .ok()?
         .flatten()
         .map(|entry| entry.file_name().to_string_lossy().into_owned());
-    names.find(|name| !name.starts_with('.') && name != LOST_AND_FOUND)
+    names.find(|name| {
+        !name.starts_with('.') && name != LOST_AND_FOUND && !(has_new_lock && name == LOCK_NAME)
+    })
 }
 
 /// Archives the node's records, blobs and identity key, so that the next start creates a new node.
@@ -122,6 +132,7 @@ mod tests {
         assert!(check(dir.path()).is_ok());
         write("lost+found");
         write(".hidden");
+        write("lock");
         assert!(check(dir.path()).is_ok());
         write("thesis.tex");
         assert!(
