@@ -118,6 +118,55 @@ class TestSharedDirectory:
         assert (self.share / "data/1.in").read_text() == "1\n"
 
     @pytest.mark.full
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "cp $1 . && : > $1",
+            "cp $1 backup && sed -i s/1/2/ $1",
+            "cp $1 . && echo 2 1<> $1",
+            "echo $1 >> $1.log; gzip < $1 > 1.gz; rm $1",
+        ],
+    )
+    def test_only_copy_of_a_file_does_not_wait_for_a_delivery(self, machine, body):
+        machine.write({"step": body})
+
+        run = self.start_with_share(machine, f"swarm run sh step ::: {SHARE}/data/1.in")
+        assert_failed(run, "out of its shared directory")
+        assert (self.share / "data/1.in").read_text() == "1\n"
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "body, include",
+        [
+            ("sed -f .ru${x}les $1 > $1.new; mv $1.new $1", ".rules"),
+            ("new=$(sed -f .ru${x}les $1); echo $new > $1", ".rules"),
+            ("[ -e ~/done/1.out ] && echo 2 > $1 || rm $1", "/home/anna/done"),
+        ],
+    )
+    def test_task_that_has_missed_a_file_destroys_none(self, machine, body, include):
+        machine.write({"step": body, ".rules": "s/1/2/", "../done/1.out": ""})
+        arguments = f"sh step ::: {SHARE}/data/1.in"
+
+        run = self.start_with_share(machine, f"swarm run {arguments}")
+        assert_failed(run, "was stopped before", f"--include {include}")
+        assert (self.share / "data/1.in").read_text() == "1\n"
+
+        line = f"swarm run --include {include} {arguments}"
+        assert_succeeded(self.start_with_share(machine, line))
+        assert (self.share / "data/1.in").read_text() == "2\n"
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "change", ["sed -i s/1/2/ $1", ": > $1", ": > $1.done; rm $1; touch $1"]
+    )
+    def test_undo_keeps_the_backup_of_an_overwritten_file(self, machine, change):
+        machine.write({"step": f"gzip < $1 > backup; {change}"})
+
+        line = f"swarm run sh step ::: {SHARE}/data/1.in && swarm undo"
+        assert_failed(self.start_with_share(machine, line), "has no trash")
+        assert machine.succeed("gunzip < backup").stdout == "1\n"
+
+    @pytest.mark.full
     def test_claimed_file_is_not_moved_out_of_it(self, machine):
         line = f"swarm run 'mv {{}} {{}}~; cp {{}}~ .; rm {{}}~' ::: {SHARE}/data/1.in"
 

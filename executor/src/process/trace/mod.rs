@@ -27,6 +27,11 @@ mod process_ids;
     expect(dead_code, reason = "there are no processes to trace")
 )]
 mod recorder;
+#[cfg_attr(
+    not(target_os = "linux"),
+    expect(dead_code, reason = "there are no processes to trace")
+)]
+mod shared_files;
 #[cfg(target_os = "linux")]
 pub(super) mod syscalls;
 #[cfg(target_os = "linux")]
@@ -34,5 +39,6 @@ mod tracer;
 mod unsent_metadata;
 
 pub(super) use self::recorder::AccessRecorder;
+pub(super) use self::shared_files::MissCertainty;
 #[cfg(target_os = "linux")]
 pub(super) use self::tracer::SandboxTracer;

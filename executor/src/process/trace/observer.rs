@@ -266,10 +266,38 @@ impl SyscallObserver {
         self.on_path(call, path, follows, operation)?;
         if access_mode != 0
             && let Some(lookup) = self.look_up_if_sharing(call, path, follows)?
+            && self.recorder.owner_of(&lookup.path) == PathOwner::SharedDirectory
         {
-            self.recorder.record_open_for_writing(&lookup.path);
+            let appends = has(libc::O_APPEND);
+            if !(appends || has(libc::O_TRUNC) || has(libc::O_EXCL)) {
+                self.on_shared_path(lookup, PathOperation::Overwrite);
+            }
+            self.recorder
+                .record_shared(|it| it.on_open_for_writing(appends));
         }
         Ok(())
+    }
+
+    fn on_shared_path(&self, lookup: PathLookup, operation: PathOperation) {
+        use PathOperation::{Create, OpenOrCreate, Overwrite, TakeAway, Use};
+
+        let length_of = |path: &WorkspacePath| {
+            let (_, len) = self.root.as_ref()?.look_up(path.as_bytes(), true)?.file?;
+            Some(len)
+        };
+        let is_absent = matches!(lookup.state, LookupState::Absent);
+        let path = lookup.path;
+        self.recorder
+            .record_shared(|guard| match (operation, lookup.file) {
+                (Create | Overwrite | OpenOrCreate(_), _) if is_absent => guard.on_create(path),
+                (Use(AccessKinds::READ), Some(_)) => guard.on_read(path),
+                (TakeAway(AccessKinds::REMOVED), Some((_, len))) => guard.on_remove(path, len),
+                (Overwrite, Some((_, len))) => guard.on_overwrite(path, len, length_of),
+                (TakeAway(kinds), Some((_, len))) if kinds.contains(AccessKinds::WRITTEN) => {
+                    guard.on_overwrite(path, len, length_of);
+                }
+                _ => {}
+            });
     }
 
     /// Resolves an argument once more, for the checks that only jobs with shared directories need.
@@ -345,10 +373,15 @@ impl SyscallObserver {
         destination: PathArgument,
     ) -> io::Result<()> {
         let look_up = |argument| self.look_up_if_sharing(call, argument, false);
+        let is_shared =
+            |it: &PathLookup| self.recorder.owner_of(&it.path) == PathOwner::SharedDirectory;
         if let (Some(source), Some(destination)) = (look_up(source)?, look_up(destination)?)
             && matches!(source.state, LookupState::Found { .. })
+            && is_shared(&source)
         {
-            self.recorder.record_rename(source.path, &destination.path);
+            let is_leaving = !is_shared(&destination);
+            self.recorder
+                .record_shared(|it| it.on_rename(source.path, &destination.path, is_leaving));
         }
         Ok(())
     }
@@ -473,21 +506,7 @@ impl SyscallObserver {
                     self.software_paths.insert(key, missing);
                 }
             }
-            PathOwner::SharedDirectory => match (operation, lookup.state) {
-                (
-                    PathOperation::Create
-                    | PathOperation::Overwrite
-                    | PathOperation::OpenOrCreate(_),
-                    LookupState::Absent,
-                ) => recorder.record_new_shared_file(lookup.path),
-                (PathOperation::Use(AccessKinds::READ), _) if lookup.file.is_some() => {
-                    recorder.record_shared_read(lookup.path);
-                }
-                (PathOperation::TakeAway(AccessKinds::REMOVED), _) if lookup.file.is_some() => {
-                    recorder.record_shared_removal(lookup.path);
-                }
-                _ => {}
-            },
+            PathOwner::SharedDirectory => self.on_shared_path(lookup, operation),
         }
         Ok(None)
     }

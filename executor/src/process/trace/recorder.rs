@@ -9,16 +9,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
     ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UnsentMetadata, WorkspaceManifest, WorkspacePath,
-    is_cache_name,
+    WorkspaceViolation, is_cache_name,
 };
 
+use super::shared_files::{MissCertainty, SharedFileGuard};
 use crate::process::{FileListLimit, FileListTooLarge};
 
 /// Maximum number of paths that are remembered as missing from the installed software. They only
 /// serve as hints, and the latest are the most likely causes of a failure.
 const MISSING_SOFTWARE_MAX: usize = 200;
-/// Maximum number of files in shared directories that are remembered as a task's own, as read, or as removed.
-const SHARED_FILES_MAX: usize = 100_000;
 
 /// The accesses since the start of a task or of a persistent worker. It outlives their sandboxes.
 #[derive(Default)]
@@ -38,8 +37,13 @@ pub(in crate::process) struct AccessRecorder {
     placeholders: Mutex<HashMap<u64, u64>>,
     /// The [submitter's order](WorkspaceManifest::listing_orders) of each directory, by inode.
     listing_orders: Mutex<HashMap<u64, Arc<[u8]>>>,
+    /// Set for the current task if it has shared directories.
+    miss_classifier: Mutex<Option<Box<MissClassifier>>>,
     state: Mutex<RecordedAccesses>,
 }
+
+/// Tells whether an access to the workspace may have missed a file.
+type MissClassifier = dyn Fn(&WorkspacePath, AccessKinds) -> Option<MissCertainty> + Send + Sync;
 
 /// Decides about an access to a path that is neither software nor in a shared directory.
 type AccessPredicate = dyn Fn(&WorkspacePath, AccessKinds) -> bool + Send + Sync;
@@ -82,16 +86,7 @@ struct RecordedAccesses {
     exceeded_limit: Option<FileListTooLarge>,
     has_called_ptrace: bool,
     forbidden_path: Option<WorkspacePath>,
-    new_shared_files: HashSet<WorkspacePath>,
-    /// The files in shared directories that the task has read.
-    read_shared_files: HashSet<WorkspacePath>,
-    /// Whether the task has opened a file in a shared directory for writing.
-    has_written_shared_file: bool,
-    /// Whether it has written a file that exists only once its result is delivered.
-    has_written_result: bool,
-    removed_shared_files: BTreeSet<WorkspacePath>,
-    /// What a process is about to move out of a shared directory.
-    leaving_shared_path: Option<WorkspacePath>,
+    shared_files: SharedFileGuard,
 }
 
 impl AccessRecorder {
@@ -169,68 +164,27 @@ impl AccessRecorder {
     /// Whether the tracer must kill all processes before the current call is made.
     pub(super) fn must_stop(&self) -> bool {
         let state = self.state.lock();
-        state.forbidden_path.is_some() || state.leaving_shared_path.is_some()
+        state.forbidden_path.is_some() || state.shared_files.violation.is_some()
     }
 
-    /// The path that a process was about to move out of a shared directory when all were killed.
-    pub(in crate::process) fn take_leaving_shared_path(&self) -> Option<WorkspacePath> {
-        self.state.lock().leaving_shared_path.take()
+    /// What a process was about to do in a shared directory when all were killed.
+    pub(in crate::process) fn take_violation(&self) -> Option<WorkspaceViolation> {
+        self.state.lock().shared_files.violation.take()
     }
 
-    /// Notes a call that is about to rename an existing `source`.
-    pub(super) fn record_rename(&self, source: WorkspacePath, destination: &WorkspacePath) {
-        let is_shared = |path| self.owner_of(path) == PathOwner::SharedDirectory;
-        // A job in place has no result that could be dropped.
-        if self.is_forbidden.is_some() || !is_shared(&source) {
-            return;
-        }
-        let is_leaving = !is_shared(destination);
-        let mut state = self.state.lock();
-        if !state.new_shared_files.contains(&source) {
-            // The destination has just been noted as a new file.
-            state.new_shared_files.remove(destination);
-            state.leaving_shared_path = Some(source).filter(|_| is_leaving);
-        }
+    pub(in crate::process) fn set_miss_classifier(&self, classifier: Box<MissClassifier>) {
+        *self.miss_classifier.lock() = Some(classifier);
     }
 
-    pub(super) fn record_open_for_writing(&self, path: &WorkspacePath) {
-        if self.owner_of(path) == PathOwner::SharedDirectory {
-            self.state.lock().has_written_shared_file = true;
-        }
+    /// Lets `note` tell the guard of an access to a shared directory. A job in place has no result that could be
+    /// dropped, and misses nothing, so its files are only recorded.
+    pub(super) fn record_shared(&self, note: impl FnOnce(&mut SharedFileGuard)) {
+        let guard = &mut self.state.lock().shared_files;
+        note(guard);
+        guard.violation.take_if(|_| self.is_forbidden.is_some());
     }
 
-    pub(super) fn record_new_shared_file(&self, path: WorkspacePath) {
-        let mut state = self.state.lock();
-        // The task replaces a file, such as a marker, whose absence no undo would notice.
-        state.removed_shared_files.remove(&path);
-        if state.new_shared_files.len() < SHARED_FILES_MAX {
-            state.new_shared_files.insert(path);
-        }
-    }
-
-    pub(super) fn record_shared_read(&self, path: WorkspacePath) {
-        let mut state = self.state.lock();
-        if state.read_shared_files.len() < SHARED_FILES_MAX {
-            state.read_shared_files.insert(path);
-        }
-    }
-
-    /// Notes a call that is about to remove a file. After `cp` or a conversion, that is a move too.
-    pub(super) fn record_shared_removal(&self, path: WorkspacePath) {
-        let mut state = self.state.lock();
-        if state.new_shared_files.remove(&path) {
-            return;
-        }
-        let may_be_read = state.read_shared_files.contains(&path)
-            || state.read_shared_files.len() == SHARED_FILES_MAX;
-        if may_be_read && state.has_written_result && !state.has_written_shared_file {
-            state.leaving_shared_path = Some(path);
-        } else if state.removed_shared_files.len() < SHARED_FILES_MAX {
-            state.removed_shared_files.insert(path);
-        }
-    }
-
-    pub(super) fn has_shared_directories(&self) -> bool {
+    pub(in crate::process) fn has_shared_directories(&self) -> bool {
         !self.shared_mounts.is_empty()
     }
 
@@ -272,11 +226,7 @@ impl AccessRecorder {
         state.missing_software.clear();
         state.bound_ports.clear();
         state.local_ports.clear();
-        state.new_shared_files.clear();
-        state.read_shared_files.clear();
-        state.has_written_shared_file = false;
-        state.has_written_result = false;
-        state.removed_shared_files.clear();
+        state.shared_files = SharedFileGuard::default();
     }
 
     /// Adds what a task did before its checkpoint.
@@ -292,7 +242,8 @@ impl AccessRecorder {
         state.missing_settings.extend(log.missing_settings);
         state.probed_settings.extend(log.probed_settings);
         state.bound_ports.extend(log.bound_ports);
-        state.removed_shared_files.extend(log.removed_shared_file);
+        let destroyed_file = &mut state.shared_files.destroyed_file;
+        *destroyed_file = log.removed_shared_file.or(destroyed_file.take());
         state.is_incomplete |= log.is_incomplete;
     }
 
@@ -310,7 +261,7 @@ impl AccessRecorder {
             paths: wanted.map(|(path, it)| (path.clone(), it.kinds)).collect(),
             missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
             discarded_file: None,
-            removed_shared_file: state.removed_shared_files.first().cloned(),
+            removed_shared_file: state.shared_files.destroyed_file.clone(),
             unsent_metadata: state.unsent_metadata.clone(),
             has_listed_processes: state.has_listed_processes,
             has_read_host_name: state.has_read_host_name,
@@ -390,9 +341,8 @@ impl AccessRecorder {
             return;
         }
         let state = &mut *self.state.lock();
-        let writes = AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED;
-        if self.has_shared_directories() && access.kinds.intersects(writes) {
-            state.has_written_result |= self.may_be_result(&path);
+        if self.has_shared_directories() {
+            self.inform_guard(state, &path, access.kinds);
         }
         if access.kinds.contains(AccessKinds::REMOVED) && state.changed_directories.contains(&path)
         {
@@ -435,6 +385,20 @@ impl AccessRecorder {
         } else {
             state.path_bytes = path_bytes;
             state.paths.insert(path, access);
+        }
+    }
+
+    fn inform_guard(&self, state: &mut RecordedAccesses, path: &WorkspacePath, kinds: AccessKinds) {
+        let writes = AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED;
+        if kinds.intersects(writes) && self.may_be_result(path) {
+            state.shared_files.on_result(path);
+        }
+        let is_own_file = |it: &PathAccess| it.replaces || it.kinds.contains(AccessKinds::CREATED);
+        if !state.paths.get(path).is_some_and(is_own_file)
+            && let Some(classify) = &*self.miss_classifier.lock()
+            && let Some(certainty) = classify(path, kinds)
+        {
+            state.shared_files.on_miss(path, certainty);
         }
     }
 

@@ -12,7 +12,7 @@ use swarm_protocol::workspace::{
 
 use super::tree::WorkspaceTree;
 use super::{WorkspaceDefinition, WorkspaceProgram};
-use crate::process::trace::AccessRecorder;
+use crate::process::trace::{AccessRecorder, MissCertainty};
 
 /// Maximum total length of the paths in the log of a running task.
 const LIVE_LOG_BYTES_MAX: usize = 32 << 10;
@@ -54,8 +54,30 @@ impl LiveAccessLog {
 impl WorkspaceTree {
     /// Why the tracer has killed the task, if it has.
     pub(super) fn take_tracer_violation(&self) -> Option<WorkspaceViolation> {
-        let path = self.recorder.as_ref()?.take_leaving_shared_path()?;
-        Some(WorkspaceViolation::LeftSharedDirectory(path))
+        self.recorder.as_ref()?.take_violation()
+    }
+
+    /// Tells the tracer what the current task would miss.
+    pub(super) fn describe_task_to_tracer(&self) {
+        let Some(recorder) = self
+            .recorder
+            .as_ref()
+            .filter(|it| it.has_shared_directories())
+        else {
+            return;
+        };
+        let (definition, task) = (Arc::clone(&self.definition), Arc::clone(&self.task));
+        recorder.set_miss_classifier(Box::new(move |path, kinds| {
+            if definition
+                .manifest
+                .is_unsent(&task, path, kinds.difference(AccessKinds::LISTED))
+            {
+                return Some(MissCertainty::Certain);
+            }
+            let may_be_missed =
+                kinds.is_only_observed() && definition.is_unverified(&task, path, kinds);
+            may_be_missed.then_some(MissCertainty::Possible)
+        }));
     }
 
     pub(super) fn live_access_log(&self) -> Option<LiveAccessLog> {
@@ -350,14 +372,10 @@ impl WorkspaceTree {
     fn find_product_in_cache(&mut self) -> Option<WorkspacePath> {
         let manifest = &self.definition.manifest;
         let may_be_product = |path: &WorkspacePath, kinds: AccessKinds| {
-            let mut item_stems = self
-                .task
-                .items
-                .iter()
-                .map(|it| it.file_name().and_then(stem));
+            let mut item_stems = self.task.items.iter().map(|it| it.stem());
             kinds.contains(AccessKinds::WRITTEN)
                 && manifest.is_in_removable_cache(&self.task, path)
-                && item_stems.any(|it| it == path.file_name().and_then(stem))
+                && item_stems.any(|it| it == path.stem())
         };
         let mut paths = self
             .recorder
@@ -505,10 +523,6 @@ impl fmt::Debug for LiveAccessLog {
 
 /// Whether a component of `path` has the name of `source`, apart from extensions.
 pub(super) fn is_named_after(path: &WorkspacePath, source: &WorkspacePath) -> bool {
-    let wanted = source.file_name().and_then(stem);
-    path.components().any(|it| stem(it) == wanted)
-}
-
-pub(super) fn stem(name: &[u8]) -> Option<&[u8]> {
-    name.split(|byte| *byte == b'.').find(|it| !it.is_empty())
+    path.ancestors()
+        .any(|it| !it.is_root() && it.stem() == source.stem())
 }

@@ -141,6 +141,7 @@ impl WorkspaceTree {
         let previous = std::mem::replace(&mut self.task, Arc::clone(task));
         let stale = self.take_stale(&previous);
         self.begin_access_log(&previous);
+        self.describe_task_to_tracer();
         // Restoring an entry changes its directory's time, so directories get their metadata last.
         let mut directories = BTreeSet::new();
         let mut replaced = ReplacedPaths::default();

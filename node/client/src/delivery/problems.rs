@@ -281,6 +281,15 @@ pub(super) fn violation_remedy(
         | WorkspaceViolation::ConvertedToScratch {
             destination: path, ..
         } => Some(Remedy::NamePath(path.display_from(working_directory))),
+        // The file need not exist, and the tasks for other items look for its neighbors.
+        WorkspaceViolation::SharedChangeAfterMiss { missed, .. } => {
+            let is_project_file = missed.starts_with(working_directory);
+            let directory = missed
+                .parent()
+                .filter(|it| !is_project_file && !working_directory.starts_with(it));
+            let included = directory.as_ref().unwrap_or(missed);
+            Some(Remedy::Include(included.display_from(working_directory)))
+        }
         WorkspaceViolation::NetworkAttempt => Some(Remedy::AllowNetwork),
         WorkspaceViolation::IncompleteAccessLog => Some(Remedy::DisableTracing),
         _ => {
@@ -296,7 +305,7 @@ fn violation_advice(violation: &WorkspaceViolation, working_directory: &Workspac
     let hint = match violation {
         WorkspaceViolation::BackgroundProcesses => "add `wait` to the end of the command",
         WorkspaceViolation::LeftSharedDirectory(_) => {
-            "remove it after the run, or write the result to the shared directory"
+            "remove it after the run, or write the result or backup to the shared directory"
         }
         _ => "remove the file before the command ends, or create it in `/tmp`",
     };

@@ -43,7 +43,7 @@ pub struct AccessLog {
     /// One of the files that the task has left in scratch space, and that may be meant to last.
     #[serde(skip_serializing_if = "is_default")]
     pub discarded_file: Option<WorkspacePath>,
-    /// One of the user's files in a shared directory that the task has removed, and not created again.
+    /// One of the user's files in a shared directory that the task has removed, replaced or opened for overwriting.
     #[serde(skip_serializing_if = "is_default")]
     pub removed_shared_file: Option<WorkspacePath>,
     /// The paths of which the task has used metadata that a workspace does not have.

@@ -133,9 +133,15 @@ pub enum WorkspaceViolation {
         path: WorkspacePath,
         destination: WorkspacePath,
     },
-    /// The task was killed before it could move this path out of a shared directory, or remove it after
-    /// making a result of it. The removal would have taken effect at once, and the copy only on delivery.
+    /// The task was killed before it could move this path out of a shared directory, remove it after
+    /// making a result of it, or overwrite it after a backup. That would have taken effect at once, and the copy only on delivery.
     LeftSharedDirectory(WorkspacePath),
+    /// The task was killed before it could remove or overwrite `path` in a shared directory, because it had
+    /// needed `missed`, or looked for that file of a similar name where the workspace does not describe it.
+    SharedChangeAfterMiss {
+        path: WorkspacePath,
+        missed: WorkspacePath,
+    },
     /// The task tried to reach the network, to which it has no access.
     NetworkAttempt,
     /// The task left a socket, FIFO or device, which cannot be delivered.
@@ -225,8 +231,13 @@ impl WorkspaceViolation {
                 show(destination)
             ),
             Self::LeftSharedDirectory(path) => format!(
-                "tried to take `{}` out of its shared directory before its result was delivered, which could lose both",
+                "tried to take the content of `{}` out of its shared directory before its result was delivered, which could lose both",
                 show(path)
+            ),
+            Self::SharedChangeAfterMiss { path, missed } => format!(
+                "was stopped before it could change the shared file `{}`, since it had looked for `{}`, which was not sent",
+                show(path),
+                show(missed)
             ),
             Self::NetworkAttempt => "tried to use the network, to which it has no access".into(),
             Self::SpecialFile(path) => format!(

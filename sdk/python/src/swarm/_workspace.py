@@ -34,7 +34,7 @@ JOBLIB_CACHE_ENTRY = re.compile(r"/[0-9a-f]{32}/(metadata\.json|output\.pkl)$")
 # The advice for each kind of problem that has no remedy.
 HINTS = {
     "violation": "remove the file before the call returns, or create it in `/tmp`",
-    "left_shared_directory": "remove it after the call, or write the result to the shared directory",
+    "left_shared_directory": "remove it after the call, or write the result or backup to the shared directory",
     "resolved": "make the call again, which sends what was missing; only the calls of `map` and "
     "`Executor` without `dynamic`, `network` and `folders` are repeated automatically",
     "conflict": "give each call its own files, or return the data and write it in the caller",

@@ -10,7 +10,7 @@ use swarm_protocol::workspace::{
 
 use super::WorkspaceScanner;
 use crate::process::workspace::WorkspaceError;
-use crate::process::workspace::access_log::{is_named_after, stem};
+use crate::process::workspace::access_log::is_named_after;
 use crate::process::workspace::modifications::{ModificationKind, ModifiedPaths};
 use crate::process::workspace::root::EntryStatus;
 
@@ -76,7 +76,7 @@ impl WorkspaceScanner<'_> {
                 let changes = Vec::from_iter(self.changes.values().cloned());
                 self.tree.result_text(&changes)
             });
-            let reference = match path.file_name().and_then(stem) {
+            let reference = match path.stem() {
                 Some(name)
                     if name.len() >= UNIQUE_NAME_BYTES_MIN && !is_named_after(path, &source) =>
                 {

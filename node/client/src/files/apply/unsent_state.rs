@@ -448,7 +448,7 @@ impl UnsentState {
                 "new files such as `{path}` have the mode that your umask gives them, not that of their directory's default ACL, which is not sent"
             ),
             Self::SharedRemoval => format!(
-                "a task whose changes are not applied has already removed files in a shared directory, such as `{path}`"
+                "a task whose changes are not applied has already removed or overwritten files in a shared directory, such as `{path}`"
             ),
             Self::NewHardLink => format!(
                 "hard links among a task's own files, such as `{path}`, are delivered as copies"

@@ -109,7 +109,7 @@ pub(in crate::files) enum RecordedChange {
     },
     /// A file, a symbolic link or a whole cache directory was removed.
     Removed(Original),
-    /// The task itself has removed a file in a shared directory, where there is no trash.
+    /// The task itself has removed or overwritten a file in a shared directory, where there is no trash.
     RemovedShared,
     CreatedDirectory,
     RemovedDirectory {
