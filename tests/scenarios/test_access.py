@@ -587,6 +587,14 @@ class TestMissesElsewhere:
             run = machine.succeed(f"swarm run {option} ~/{name} --once ./login")
             assert "went on without" not in run.stderr
 
+    @pytest.mark.full
+    def test_file_is_not_removed_for_a_missed_credential(self, machine):
+        tidy = script("[ -e ~/keys/$1.pem ] || rm $1")
+        machine.write({"a": "1", "../keys/a.pem": SECRET, "tidy": tidy})
+
+        assert_failed(machine.run("swarm run ./tidy ::: a"), "went on without")
+        assert machine.read("a") == "1"
+
     def test_caches_credentials_and_own_files_are_no_misses(self, machine):
         probe = """
             cat ~/.net'rc' ~/.cache/tool/index 2>/dev/null

@@ -130,7 +130,7 @@ pub(super) enum Refusal {
     #[error("later jobs would take private files around it for installed software, and ship them")]
     ForgedInstallation,
     #[error(
-        "the task removed it after looking at system settings, withheld variables, temporary files, processes or file metadata, which differ here"
+        "the task removed it after looking at system settings, credentials, withheld variables, temporary files, processes or file metadata, which differ here"
     )]
     RemovalByUnsentState,
     #[error("a later job that lists it would take its name for your home directory")]

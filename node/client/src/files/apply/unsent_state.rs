@@ -74,7 +74,7 @@ impl UnsentStateMonitor {
         task: &WorkspaceTask,
         report: &WorkspaceReport,
     ) -> Vec<String> {
-        let credential = find_missed_credential(manifest, task, report);
+        let credential = missed_credentials(manifest, task, report).next();
         let log = report
             .accesses
             .as_ref()
@@ -146,6 +146,10 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     if manifest.tests_unsent_metadata || manifest.may_compute_withheld_name {
         return removed.first().copied();
     }
+    // Many programs look for a hidden one, whatever they are asked to do.
+    if missed_credentials(manifest, task, report).any(|it| !is_in_hidden_path(it)) {
+        return removed.first().copied();
+    }
     let removed_link = find_removed_hard_link(report, &removed);
     let mut differences = find_differences(manifest, task, report).into_iter();
     differences.find_map(|(state, path)| match state {
@@ -168,8 +172,9 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         UnsentState::MountPoint => removed.iter().find(|it| it.starts_with(path)).copied(),
         UnsentState::Identity => removed_link,
         // Many programs look for one, whatever they are asked to do.
-        UnsentState::Credential | UnsentState::ProbedSetting => None,
-        UnsentState::NewAttribute
+        UnsentState::ProbedSetting => None,
+        UnsentState::Credential
+        | UnsentState::NewAttribute
         | UnsentState::NewHardLink
         | UnsentState::DefaultAcl
         | UnsentState::SharedRemoval => None,
@@ -354,30 +359,30 @@ fn is_writable(path: &WorkspacePath) -> bool {
     rustix::fs::access(as_std_path(path), rustix::fs::Access::WRITE_OK).is_ok()
 }
 
-/// One of the user's credentials that a successful task has looked for in vain. After a failure, a hint names it.
-fn find_missed_credential<'a>(
+/// The user's credentials that a successful task has looked for in vain. After a failure, a hint names them.
+fn missed_credentials<'a>(
     manifest: &WorkspaceManifest,
     task: &WorkspaceTask,
     report: &'a WorkspaceReport,
-) -> Option<&'a WorkspacePath> {
+) -> impl Iterator<Item = &'a WorkspacePath> {
     let is_success =
         report.violations.is_empty() && report.commands.iter().all(|it| it.status.is_success());
-    let log = report.accesses.as_ref().filter(|_| is_success)?;
-    let home = as_std_path(manifest.home.as_ref()?);
+    let log = report.accesses.as_ref().filter(|_| is_success);
     let observed = log
-        .paths
-        .iter()
+        .into_iter()
+        .flat_map(|it| &it.paths)
         .filter(|(_, kinds)| kinds.intersects(AccessKinds::OBSERVED));
-    observed.map(|(path, _)| path).find(|path| {
-        let local = as_std_path(path);
-        local
-            .strip_prefix(home)
-            .is_ok_and(|it| it.as_os_str().as_encoded_bytes().starts_with(b"."))
+    observed.map(|(path, _)| path).filter(move |path| {
+        path.ancestors().any(|it| is_credential(&it))
+            && !manifest.was_found_absent(task, path, AccessKinds::LOOKED_UP)
             && manifest.entry(task, path).is_none()
-            && path.ancestors().any(|it| is_credential(&it))
             && !path.ancestors().any(|it| manifest.without.contains(&it))
-            && local.is_file()
+            && as_std_path(path).is_file()
     })
+}
+
+fn is_in_hidden_path(path: &WorkspacePath) -> bool {
+    path.components().any(|it| it.starts_with(b"."))
 }
 
 /// Whether a task has looked in vain in `/tmp` for a file that the user has in another `TMPDIR`.
