@@ -1510,7 +1510,19 @@ class TestSharedFiles:
 
         line = "swarm run tar czf {}.tar.gz {} :::"
         assert machine.succeed(f"{line} own").stderr == ""
-        assert "owners are not sent" in machine.succeed(f"{line} other").stderr
+        assert machine.succeed(f"{line} other").stderr.count("owners are not sent") == 1
+        piped = machine.succeed("swarm run 'tar c {} | gzip > {}.bak' ::: other")
+        assert "owners are not sent" in piped.stderr
+
+    @pytest.mark.full
+    def test_disk_usage_of_a_sparse_file_is_reported(self, machine):
+        machine.succeed("seq 100000 > dense; truncate -s 1M sparse")
+
+        assert machine.succeed("swarm run du ::: dense").stderr == ""
+        assert machine.succeed("swarm run du -sb ::: sparse").stderr == ""
+        assert (
+            "sparse or compressed" in machine.succeed("swarm run du ::: sparse").stderr
+        )
 
     @pytest.mark.parametrize("removal", ["rm $1", "rm -v $1 >> log"])
     def test_missed_list_in_the_home_cache_removes_nothing(self, machine, removal):

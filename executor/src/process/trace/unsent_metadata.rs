@@ -42,6 +42,10 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
         true => of_find(call),
         false => UnsentMetadata::empty(),
     };
+    // Its archive may go to a pipe, or have any name.
+    if is_one_of(&["tar"]) && !call.has_argument(|it| it.starts_with(b"--owner")) {
+        used.insert(UnsentMetadata::OWNER);
+    }
     let stays_on_one_mount = || {
         // For `tar`, the short option has another meaning.
         let has_short_option = |word: &[u8]| {
@@ -55,12 +59,22 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
     };
     if is_regular_file {
         used.remove(UnsentMetadata::DEVICE);
+        if is_one_of(&["du"]) && !call.has_argument(asks_du_for_lengths) {
+            used.insert(UnsentMetadata::BLOCKS);
+        }
     } else if is_one_of(&["findmnt", "mountpoint"]) {
         used.insert(UnsentMetadata::MOUNT_POINT);
     } else if stays_on_one_mount() {
         used.insert(UnsentMetadata::DEVICE);
     }
     used
+}
+
+fn asks_du_for_lengths(word: &[u8]) -> bool {
+    let short_options = word.strip_prefix(b"-").filter(|it| !it.starts_with(b"-"));
+    word == b"--apparent-size"
+        || word == b"--bytes"
+        || short_options.is_some_and(|it| it.contains(&b'b'))
 }
 
 fn of_find(call: &StoppedCall) -> UnsentMetadata {

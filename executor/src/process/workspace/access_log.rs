@@ -136,7 +136,12 @@ impl WorkspaceTree {
         log.unsent_metadata.retain(|path, used| {
             match used.contains(UnsentMetadata::NEW_ATTRIBUTE) {
                 true => self.write_scope(path, false) == WriteScope::Result,
-                false => self.entry(path).is_some(),
+                false => self.entry(path).is_some_and(|it| match it.kind {
+                    EntryKind::File { len, .. } if *used == UnsentMetadata::BLOCKS => {
+                        len >= UnsentMetadata::HOLE_BYTES_MIN
+                    }
+                    _ => true,
+                }),
             }
         });
         for path in self.possible_hard_links(recorder) {

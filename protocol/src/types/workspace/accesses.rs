@@ -150,7 +150,14 @@ bitflags::bitflags! {
         const MOUNT_POINT = 1 << 9;
         /// It has examined the directory in a scan that stays on one file system.
         const DEVICE = 1 << 10;
+        /// It has added up the blocks of the file.
+        const BLOCKS = 1 << 11;
     }
+}
+
+impl UnsentMetadata {
+    /// The smallest difference in [`BLOCKS`](Self::BLOCKS) that counts. File systems allocate the same file differently.
+    pub const HOLE_BYTES_MIN: u64 = 64 << 10;
 }
 
 impl AccessKinds {

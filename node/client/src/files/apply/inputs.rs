@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use swarm_protocol::workspace::{
-    AccessKinds, EntryKind, FileChangeKind, FileContent, FileTime, WorkspaceEntry,
+    AccessKinds, EntryKind, FileChangeKind, FileContent, FileTime, UnsentMetadata, WorkspaceEntry,
     WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
 };
 
@@ -173,9 +173,19 @@ impl ChangeApplier {
             return;
         }
         let user = &self.manifest.user;
+        // The files of `tar` itself get their warning from `UnsentStateMonitor`.
+        let is_reported = |path| {
+            let mut logs = report.accesses.iter();
+            logs.any(|it| {
+                it.unsent_metadata
+                    .get(path)
+                    .is_some_and(|it| it.contains(UnsentMetadata::OWNER))
+            })
+        };
         let mut accesses = report.accesses.iter().flat_map(|it| &it.paths);
         let foreign = accesses.find(|(path, kinds)| {
             kinds.contains(AccessKinds::READ)
+                && !is_reported(*path)
                 && as_std_path(path)
                     .metadata()
                     .is_ok_and(|it| (it.uid(), it.gid()) != (user.uid, user.gid))

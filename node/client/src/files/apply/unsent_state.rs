@@ -25,6 +25,8 @@ use crate::files::tree::as_std_path;
 const OWNER_WRITE: u32 = 0o200;
 const OWNER_READ: u32 = 0o400;
 const OTHERS_READ: u32 = 0o004;
+/// The unit of `st_blocks`.
+const SECTOR_BYTES: u64 = 512;
 
 /// Something of which tasks see the sandbox's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +46,7 @@ enum UnsentState {
     MountPoint,
     LinkCount,
     Identity,
+    DiskUsage,
     Attributes,
     NewAttribute,
     NewHardLink,
@@ -168,6 +171,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::ReadPermission
         | UnsentState::WritePermission
         | UnsentState::LinkCount
+        | UnsentState::DiskUsage
         | UnsentState::Attributes => removed.get(path).copied(),
         UnsentState::MountPoint => removed.iter().find(|it| it.starts_with(path)).copied(),
         UnsentState::Identity => removed_link,
@@ -317,6 +321,13 @@ fn find_differences<'a>(
         {
             add(UnsentState::Identity);
         }
+        if used.contains(UnsentMetadata::BLOCKS)
+            && file.is_file()
+            && file.len().saturating_sub(file.blocks() * SECTOR_BYTES)
+                >= UnsentMetadata::HOLE_BYTES_MIN
+        {
+            add(UnsentState::DiskUsage);
+        }
         if used.contains(UnsentMetadata::ATTRIBUTES) && has_extended_attributes(as_std_path(path)) {
             add(UnsentState::Attributes);
         }
@@ -445,6 +456,9 @@ impl UnsentState {
             ),
             Self::Identity => format!(
                 "a task examined `{path}` and another hard link to it, and saw two separate files"
+            ),
+            Self::DiskUsage => format!(
+                "a task measured the disk usage of sparse or compressed files such as `{path}`, whose copies use their full length"
             ),
             Self::Attributes => format!(
                 "a task did not see the extended attributes or ACLs of files such as `{path}`, which are not sent"
