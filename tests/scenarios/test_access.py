@@ -998,7 +998,13 @@ for name in os.listdir("d"):
 class TestWithheldVariables:
     @pytest.mark.parametrize(
         "code",
-        ["v=$1_TOKEN; echo ${!v}", "printenv $1_TOKEN; true", "eval echo \\$$1_TOKEN"],
+        [
+            "v=$1_TOKEN; echo ${!v}",
+            "printenv $1_TOKEN; true",
+            "eval echo \\$$1_TOKEN",
+            "env | grep ^DEV_; true",
+            "compgen -e | grep _TOKEN; true",
+        ],
     )
     def test_computed_name_gets_a_warning(self, machine, code):
         machine.write({"sign": script(code)})

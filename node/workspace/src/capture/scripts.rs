@@ -40,8 +40,22 @@ const METADATA_TESTS: [&str; 19] = [
     "if -A ",
     "if -C ",
 ];
-/// How shell code reads a variable whose name is a value.
-const INDIRECT_EXPANSIONS: [&str; 5] = ["${!", "declare -n", "eval ", "local -n", "printenv "];
+/// How shell code reads a variable whose name is a value, or selects some from a list of all.
+const INDIRECT_EXPANSIONS: [&str; 13] = [
+    "${!",
+    "compgen -",
+    "declare -n",
+    "declare -p",
+    "declare -x",
+    "env >",
+    "env |",
+    "env)",
+    "env|",
+    "eval ",
+    "export -p",
+    "local -n",
+    "printenv ",
+];
 /// The programs that take code as an argument, without their version numbers.
 const INTERPRETERS: [&str; 10] = [
     "Rscript", "awk", "gawk", "jq", "mawk", "node", "perl", "php", "python", "ruby",
