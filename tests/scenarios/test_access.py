@@ -1430,10 +1430,16 @@ class TestSharedFiles:
 
     @pytest.mark.parametrize(
         "first, is_reported",
-        [("x,y", True), ("\ufeff{}", True), ("{},0", False), ("start", False)],
+        [
+            ("x,y", True),
+            ("x y", True),
+            ("\ufeff{}", True),
+            ("{},0", False),
+            ("start", False),
+        ],
     )
     def test_repeated_header_is_reported(self, machine, first, is_reported):
-        run = machine.succeed(f"swarm run '(echo {first}; echo {{}},1) >> all' ::: a b")
+        run = machine.succeed(f"swarm run '(echo {first}; echo {{}} 1) >> all' ::: a b")
         assert ("if that is a header" in run.stderr) == is_reported
 
     @pytest.mark.parametrize(

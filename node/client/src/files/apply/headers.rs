@@ -32,9 +32,15 @@ impl ChangeApplier {
             if let Some(mark) = BYTE_ORDER_MARKS.iter().find(|it| line.starts_with(it)) {
                 return Some(mark.to_vec());
             }
-            let has_columns = is_table || line.iter().any(|it| COLUMN_SEPARATORS.contains(it));
-            let has_rows = !reader.fill_buf().ok()?.is_empty();
-            (has_columns && has_rows).then_some(line)
+            let mut row = Vec::new();
+            reader
+                .take(HEADER_BYTES_MAX)
+                .read_until(b'\n', &mut row)
+                .ok()?;
+            let has_columns = is_table
+                || line.iter().any(|it| COLUMN_SEPARATORS.contains(it))
+                || (count_words(&line) > 1 && count_words(&line) == count_words(&row));
+            (has_columns && !row.is_empty()).then_some(line)
         };
         if !self.has_reported_header
             && header_of(&step.staged).is_some_and(|it| header_of(&step.path) == Some(it))
@@ -46,4 +52,9 @@ impl ChangeApplier {
             ));
         }
     }
+}
+
+fn count_words(line: &[u8]) -> usize {
+    let words = line.split(u8::is_ascii_whitespace);
+    words.filter(|it| !it.is_empty()).count()
 }
