@@ -1408,6 +1408,17 @@ class TestSharedFiles:
         assert warning in stderr if warning else stderr == ""
 
     @pytest.mark.full
+    @pytest.mark.parametrize("removal", ["rm conf/gain", "mv conf old"])
+    def test_later_removal_of_an_input_is_reported(self, machine, removal):
+        gate = Gate()
+        machine.write({"step.sh": script(f"{gate}; cat conf/gain"), "conf/gain": "1"})
+        run = machine.start("swarm run --once ./step.sh")
+        run.wait_until("the task starts", gate.waiting)
+        machine.succeed(removal)
+
+        assert "`conf/gain` has changed" in assert_succeeded(gate.open_for(run)).stderr
+
+    @pytest.mark.full
     def test_only_real_changes_to_a_git_index_are_delivered(self, machine):
         require_installed("git scenario", ["git"])
         machine.write({"a": "1", "longer-name": "2"})

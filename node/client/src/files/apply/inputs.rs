@@ -244,7 +244,12 @@ impl ChangeApplier {
         if self.journal.claims().contains_key(path) {
             return None;
         }
-        let status = self.tree.status(path).ok()??;
+        let Some(status) = self.tree.status(path).ok()? else {
+            // This run may have moved or removed its directory.
+            let claims = self.journal.claims();
+            let is_own_change = path.ancestors().any(|it| claims.contains_key(&it));
+            return (!is_own_change).then(|| (path.clone(), entry.modified));
+        };
         let is_untouched = status.kind != LocalFileKind::Regular
             || (status.len, status.modified) == (len, entry.modified);
         if is_untouched {
