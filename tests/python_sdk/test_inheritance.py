@@ -493,6 +493,7 @@ def test_functions_that_a_library_has_been_given(tmp_path: Path, place: str) -> 
     "failure",
     [
         "open(name)",
+        "error.status = 404; raise",
         "eval('1 +* 2')",
         "raise ExceptionGroup(name, [OSError(2, name)])",
         "error.add_note(name); raise",
@@ -505,7 +506,8 @@ def test_formatter_gets_the_exception_of_a_record(tmp_path: Path, failure: str) 
         class Handler(logging.Handler):
             def emit(self, record):
                 text = logging.Formatter().formatException(record.exc_info)
-                print([it for it in text.splitlines() if it.strip(" |~^")], record.exc_info[0])
+                print([it for it in text.splitlines() if it.strip(" |~^")], record.exc_info[0], end=" ")
+                print(*(getattr(record.exc_info[1], it, 0) for it in ("errno", "status")))
         def work(name):
             try:
                 try: dict()[name]

@@ -1,6 +1,6 @@
 """Carries the exception of a log record as JSON, for formatters that use `exc_info`.
 
-The caller gets a stand-in with the same class name, message, frames, notes and causes.
+The caller gets a stand-in with the same class name, message, attributes, frames, notes and causes.
 """
 
 from __future__ import annotations
@@ -27,6 +27,9 @@ SYNTAX_ERROR_ATTRIBUTES = (
     "offset",
     "text",
 )
+OS_ERROR_ATTRIBUTES = ("errno", "filename", "filename2", "strerror")
+# A longer one, such as the whole document of a `JSONDecodeError`, is left unset.
+ATTRIBUTE_LENGTH_MAX = 4096
 SOURCE_SUFFIXES = (".pxd", ".pxi", ".py", ".pyx")
 FRAME_CODE = compile("current_frame()", "", "eval")
 
@@ -45,8 +48,18 @@ def describe_exception(
     members = getattr(error, "exceptions", ()) if is_group else ()
     names = [
         "__notes__",
+        "args",
         *(SYNTAX_ERROR_ATTRIBUTES if isinstance(error, SyntaxError) else ()),
+        *(OS_ERROR_ATTRIBUTES if isinstance(error, OSError) else ()),
+        *filter(is_public_name, vars(error)),
     ]
+    attributes = {}
+    for name in names:
+        # It may be unset, or have no `repr`.
+        with contextlib.suppress(Exception):
+            encoded = encode_field(getattr(error, name))
+            if not is_public_name(name) or len(repr(encoded)) <= ATTRIBUTE_LENGTH_MAX:
+                attributes[name] = encoded
     return {
         "module": type(error).__module__.replace("__mp_main__", "__main__"),
         "name": type(error).__qualname__,
@@ -56,11 +69,7 @@ def describe_exception(
             (frame.f_code.co_filename, frame.f_code.co_name, line or 0)
             for frame, line in traceback.walk_tb(error.__traceback__)
         ],
-        "attributes": {
-            name: encode_field(getattr(error, name))
-            for name in names
-            if hasattr(error, name)
-        },
+        "attributes": attributes,
         "members": [describe_exception(it, depth + 1) for it in members],
         "cause": describe_exception(error.__cause__, depth + 1),
         "context": describe_exception(context, depth + 1),
@@ -86,9 +95,10 @@ def rebuild_logged_exception(description: dict[str, Any]) -> BaseException:
     }
     stand_in_class = type(description["name"].rpartition(".")[2], (base,), attributes)
     error: BaseException = stand_in_class(message, *([members] if members else []))
-    for name in ("__notes__", *SYNTAX_ERROR_ATTRIBUTES):
-        if name in description["attributes"]:
-            setattr(error, name, decode_field(description["attributes"][name]))
+    for name, encoded in description["attributes"].items():
+        if name == "__notes__" or is_public_name(name):
+            with contextlib.suppress(AttributeError):  # it is read-only
+                setattr(error, name, decode_field(encoded))
     for filename, function, line in reversed(description["frames"]):
         code = FRAME_CODE.replace(co_filename=quotable_name(filename), co_name=function)
         frame = eval(code, {"current_frame": sys._getframe})
@@ -98,6 +108,10 @@ def rebuild_logged_exception(description: dict[str, Any]) -> BaseException:
     if description["cause"]:
         error.__cause__ = rebuild_logged_exception(description["cause"])
     return error
+
+
+def is_public_name(name: object) -> bool:
+    return type(name) is str and not name.startswith("_")
 
 
 def quotable_name(filename: str) -> str:
