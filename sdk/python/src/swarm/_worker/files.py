@@ -201,10 +201,15 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
             # `"APP_"`, `"APP"` and `"^APP_.*"` are all tests for the same first word.
             blocks = [code, *(it for it in code.co_consts if type(it) is type(code))]
             constants = (it for block in blocks for it in block.co_consts)
-            words = (it.strip("^_.*") for it in constants if type(it) is str)
+            groups = (
+                it if type(it) in (frozenset, tuple) else [it] for it in constants
+            )
+            texts = (it for group in groups for it in group if type(it) is str)
+            words = {it.strip("^_.*$") for it in texts}
             prefixes = tuple(f"{it}_" for it in words if it)
             for name in self.withheld:
-                if name.startswith(prefixes) and os.fsencode(name) not in os.environb:
+                is_selected = name in words or name.startswith(prefixes)
+                if is_selected and os.fsencode(name) not in os.environb:
                     self._refuse(name)
         return super().__iter__()
 
