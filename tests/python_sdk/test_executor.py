@@ -142,6 +142,8 @@ def test_joblib_loop_that_relies_on_threads_gets_a_warning() -> None:
     loop = joblib.Parallel(2, "swarm", prefer="threads")
     with pytest.warns(RuntimeWarning, match="prefers threads"):
         loop(joblib.delayed(operator.setitem)(table, key, 1) for key in range(2))
+    with pytest.warns(RuntimeWarning, match="prefers threads"):
+        loop(joblib.delayed(table.setdefault)(key, 1) for key in range(2))
 
 
 def test_joblib_batches_tiny_calls_despite_a_long_round_trip() -> None:

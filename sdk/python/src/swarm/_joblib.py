@@ -7,6 +7,7 @@ so that options apply to each call, and calls share their large arguments.
 from __future__ import annotations
 
 import threading
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +24,7 @@ from ._capture import CapturePass
 from ._errors import warn
 from ._executor import Executor
 from ._future import Future
+from ._paths import is_user_code
 from ._worker.joblib_call import NestedCall
 
 # The arguments of `joblib.Parallel` that only concern local backends.
@@ -94,6 +96,8 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
             )
         self.parallel = parallel
         self.may_expect_threads = kwargs.get("prefer") == "threads"
+        if self.may_expect_threads and is_loop_of_user():
+            self.warn_about_threads()
         arguments = {**self.backend_kwargs, **kwargs}
         self.options = {
             "max_workers": n_jobs if n_jobs > 0 else None,
@@ -155,13 +159,16 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         results = [future.result() for future in out.futures]
         # Libraries prefer threads for speed too, but then their calls return their results.
         if self.may_expect_threads and any(it is None for it in results):
-            self.may_expect_threads = False
-            warn(
-                "a call of a loop that prefers threads returned nothing; it ran in another "
-                "process, so what it wrote to its arguments or variables is lost\n"
-                'hint: return the result, or keep the loop here with `require="sharedmem"`'
-            )
+            self.warn_about_threads()
         return results
+
+    def warn_about_threads(self) -> None:
+        self.may_expect_threads = False
+        warn(
+            "a loop that prefers threads runs in other processes, so what its calls write "
+            "to their arguments or variables is lost\n"
+            'hint: remove `prefer="threads"`, or keep the loop here with `require="sharedmem"`'
+        )
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         self.executor.cancel()
@@ -172,6 +179,15 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         if self.is_exclusive:
             self.executor.shutdown(wait=False)
         self.reset_batch_stats()
+
+
+def is_loop_of_user() -> bool:
+    """Return whether the user's code, rather than a library, has called into joblib."""
+    for frame, _ in traceback.walk_stack(None):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in ("joblib", __package__):
+            return is_user_code(frame.f_code)
+    return False
 
 
 joblib.register_parallel_backend("swarm", SwarmBackend)
