@@ -1473,3 +1473,38 @@ def test_expanding_a_withheld_variable_fails_the_call(
                 print(type(pool.submit(salt, "$APP_SECRET").exception()).__name__)
     """
     assert run_script(script, tmp_path).stdout == "WorkspaceError\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "kind, change", [("defaultdict(int)", "[0] = 2"), ("deque()", ".append(2)")]
+)
+def test_collection_that_changes_after_the_start_of_a_pool_is_reported(
+    tmp_path: Path, kind: str, change: str
+) -> None:
+    script = f"""
+        import collections, multiprocessing
+        SEEN = collections.{kind}
+        def work(_): return len(SEEN)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            with swarm.Pool(1) as pool:
+                pool.map(work, [1])
+                SEEN{change}
+                pool.map(work, [1])
+    """
+    assert "`SEEN` has changed" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_calls_inherit_the_settings_of_dask(tmp_path: Path) -> None:
+    script = """
+        import dask, multiprocessing
+        def work(_): return dask.config.get("array.chunk-size")
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            dask.config.set({"array.chunk-size": "1MiB"})
+            with swarm.Pool(1) as pool:
+                print(*pool.map(work, [1]))
+    """
+    assert run_script(script, tmp_path).stdout == "1MiB\n"

@@ -5,6 +5,8 @@ It has the values from when its pool started, and its sets have the parent's ord
 
 from __future__ import annotations
 
+import array
+import collections
 import dis
 import itertools
 import sys
@@ -19,6 +21,7 @@ from ._paths import is_user_code
 from ._string_hashes import has_fixed_seed
 
 SCALAR_TYPES = (bool, bytes, float, int, str, types.NoneType)
+SEQUENCE_TYPES = (array.array, bytearray, collections.deque, list, set, tuple)
 # Only this many items of a container are compared, since that is repeated for each submission.
 SAMPLE_ITEMS_MAX = 32
 NESTING_MAX = 2
@@ -100,11 +103,12 @@ def summarize(value: Any, depth: int = 0) -> tuple[Any, ...]:
     pandas = sys.modules.get("pandas")
     if kind in (getattr(pandas, "DataFrame", None), getattr(pandas, "Series", None)):
         return (kind, value.shape, hash(digest_deeply(value.head(SAMPLE_ITEMS_MAX))))
-    if kind is dict or kind.__module__ in RECORD_MODULES:
-        table = value if kind is dict else attributes_of(value)
-        sample = list(itertools.islice(table.values(), SAMPLE_ITEMS_MAX))
-        return (kind, len(table), *(summarize_setting(it, depth + 1) for it in sample))
-    if kind not in (list, set, tuple):
+    if issubclass(kind, dict) or kind.__module__ in RECORD_MODULES:
+        table = value if issubclass(kind, dict) else attributes_of(value)
+        sample = list(itertools.islice(dict.values(table), SAMPLE_ITEMS_MAX))
+        settings = (summarize_setting(it, depth + 1) for it in sample)
+        return (kind, dict.__len__(table), *settings)
+    if kind not in SEQUENCE_TYPES:
         return (scalar_or_type(value),)
     sample = list(itertools.islice(value, SAMPLE_ITEMS_MAX))
     return (kind, len(value), *map(scalar_or_type, sample))
@@ -112,7 +116,10 @@ def summarize(value: Any, depth: int = 0) -> tuple[Any, ...]:
 
 def summarize_setting(value: Any, depth: int) -> Any:
     """Like `summarize`, for a value in a table. Settings are often nested."""
-    is_nested = type(value) in (dict, list, set, tuple, types.SimpleNamespace)
+    kind = type(value)
+    is_nested = kind in SEQUENCE_TYPES or issubclass(
+        kind, (dict, types.SimpleNamespace)
+    )
     if is_nested and depth <= NESTING_MAX:
         return summarize(value, depth)
     return scalar_or_type(value)

@@ -106,7 +106,7 @@ def find_lost_setup(
             (
                 package in libraries
                 or (package in used and UNCOPIED_SETTER.search(text))
-                or (package == "numpy" and is_used_seed(text, worker_code))
+                or (package == "numpy" and is_used_seed(text, worker_code, namespace))
             )
             and text not in repeated
             and not HARMLESS_SETTING.search(text)
@@ -137,7 +137,10 @@ def lost_helper_calls(
         helpers = with_called_helpers(function, own_modules)
         for package, target in set().union(*map(library_setup_in, helpers)):
             is_library = package not in {*HARMLESS_PACKAGES, *own_modules, ""}
-            if is_library or (package == "numpy" and is_used_seed(target, worker_code)):
+            is_seed = package == "numpy" and is_used_seed(
+                target, worker_code, namespace
+            )
+            if is_library or is_seed:
                 yield callee
 
 
@@ -201,21 +204,39 @@ def library_setup_in(function: types.FunctionType) -> set[tuple[str, str]]:
     }
 
 
-def is_used_seed(target: str, worker_code: Iterable[ast.AST]) -> bool:
+def is_used_seed(
+    target: str, worker_code: Iterable[ast.AST], namespace: Mapping[str, Any]
+) -> bool:
     """Return whether a function seeds a global generator from which workers draw."""
     module, _, name = target.rpartition(".")
-    return name == "seed" and any(draws_from(module, it) for it in worker_code)
+    return name == "seed" and any(
+        draws_from(module, it, namespace) for it in worker_code
+    )
 
 
-def draws_from(module: str, node: ast.AST) -> bool:
+def draws_from(module: str, node: ast.AST, namespace: Mapping[str, Any]) -> bool:
     """Return whether some code uses NumPy's global generator, which it knows as `module`."""
     match node:
         case ast.Attribute(value=owner, attr=name) if ast.unparse(owner) == module:
             return name.islower() and name != "default_rng"
         case ast.Call(func=function, keywords=keywords):
             is_seeded = any(it.arg == "random_state" for it in keywords)
-            return not is_seeded and bool(IMPLICIT_DRAW.search(ast.unparse(function)))
+            return not is_seeded and (
+                bool(IMPLICIT_DRAW.search(ast.unparse(function)))
+                or has_unset_random_state(resolve(function, namespace))
+            )
     return False
+
+
+def has_unset_random_state(function: Any) -> bool:
+    """Return whether a function or class draws from the global generator by default, as scikit-learn's do."""
+    if not package_of(function):
+        return False
+    try:
+        parameter = inspect.signature(function).parameters.get("random_state")
+    except (TypeError, ValueError):  # it is not callable, or is implemented in C
+        return False
+    return parameter is not None and parameter.default is None
 
 
 def lost_registrations(

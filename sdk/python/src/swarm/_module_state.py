@@ -50,7 +50,7 @@ FLAT_TYPES = {bool, bytes, float, int, str, types.NoneType}
 MARSHAL_VERSION = 2
 # Of a larger array, only evenly spaced items count.
 ARRAY_BYTES_MAX = 64 << 20
-# Of a larger data frame, only evenly spaced rows count. That always holds for its text.
+# Of a larger data frame, only evenly spaced rows count. Its text has the limits of a flat container.
 TABLE_CELLS_MAX = ARRAY_BYTES_MAX // 8
 # Of a string, only the length and this many bytes count.
 CONTENT_BYTES_MAX = 1 << 20
@@ -594,6 +594,11 @@ def table_content(frame: Any) -> list[Any]:
     if frame.size <= TABLE_CELLS_MAX:
         numbers = frame.select_dtypes("number", exclude=["complex", "timedelta"])
         content.insert(0, own_content(numbers.to_numpy(float, na_value=0.0, copy=True)))
+        others = frame.select_dtypes(exclude="number")
+        if others.size <= OBJECTS_MAX * FLAT_LENGTH_FACTOR:
+            texts = [it for it in others.to_numpy(object).flat if type(it) is str]
+            checksum = zlib.crc32(flat_content(texts, True, are_pairs=False))
+            content.insert(0, checksum)
     return content
 
 

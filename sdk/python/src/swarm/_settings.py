@@ -65,6 +65,8 @@ NUMPY_PRINT_DEFAULTS = {
 }
 # A worker has no display, so it chooses its own.
 MATPLOTLIB_DISPLAY_KEYS = {"backend", "interactive"}
+# These decide how the caller distributes its work.
+DASK_CALLER_KEYS = {"dataframe.shuffle.method", "num_workers", "scheduler"}
 CSV_FIELD_LIMIT_DEFAULT = 131072
 RECURSION_LIMIT_DEFAULT = 1000
 
@@ -155,6 +157,31 @@ def read_pandas(pandas: Any) -> Values:
     return changed({name: pandas.get_option(name) for name in sorted(names)}, defaults)
 
 
+def read_dask(config: Any) -> Values:
+    defaults = initial_dask_settings(config, len(config.defaults))
+    values = changed(flatten_settings(config.config), defaults)
+    return {name: it for name, it in values.items() if name not in DASK_CALLER_KEYS}
+
+
+@functools.lru_cache(maxsize=1)
+def initial_dask_settings(config: Any, _default_count: int) -> Values:
+    """Return what Dask reads by itself. Its subpackages add defaults as they are imported."""
+    settings: Values = {}
+    config.refresh(config=settings, defaults=config.defaults)
+    return flatten_settings(settings)
+
+
+def flatten_settings(table: Mapping[str, Any], prefix: str = "") -> Values:
+    """Return the plain values in nested dictionaries, by dotted names."""
+    values = {}
+    for name, value in list(table.items()):
+        if type(value) is dict:
+            values |= flatten_settings(value, f"{prefix}{name}.")
+        elif type(value) in SETTING_TYPES:
+            values[f"{prefix}{name}"] = value
+    return values
+
+
 def read_mimetypes(mimetypes: Any) -> Values:
     return (
         changed(mimetypes.types_map, system_types(mimetypes))
@@ -203,6 +230,7 @@ GROUPS = {
         ),
         lambda csv, values: csv.field_size_limit(values[""]),
     ),
+    "Dask": SettingsGroup("dask.config", read_dask, lambda it, values: it.set(values)),
     "decimal": SettingsGroup(
         "decimal",
         read_decimal,
