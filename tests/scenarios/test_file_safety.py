@@ -254,6 +254,18 @@ class TestUndo:
         assert machine.read("log") == "old\nlater\n"
 
     @pytest.mark.full
+    def test_original_outlives_an_edit_through_a_link_that_is_gone(self, machine):
+        machine.write({"report": "old\n"})
+        machine.succeed("ln report draft; swarm run rm ::: report")
+        machine.succeed("echo new > draft; rm draft")
+
+        for _ in range(2):
+            named = re.search(
+                "the original is `(.*?)`", machine.run("swarm undo").stderr
+            )
+            assert machine.succeed(f"cat {named[1]} report").stdout == "old\nnew\n"
+
+    @pytest.mark.full
     def test_job_log_that_a_killed_client_has_replaced_is_kept(self, machine):
         machine.succeed("swarm run --joblog log true ::: 1 2")
         before = machine.read("log")

@@ -802,6 +802,7 @@ impl<'a> RunReverter<'a> {
             }),
             _ => source.clone(),
         };
+        let mut needs_spare_copy = false;
         if let OriginalFate::Kept(kept) = &old.fate
             && *kept != source
         {
@@ -812,8 +813,9 @@ impl<'a> RunReverter<'a> {
             } else {
                 // The program may still be writing, and no other name leads to its data.
                 let path = path.display_from(&self.base);
-                self.report.skipped.push(format!("`{path}` is back, but has been edited since the job through an open file; the original is `{source}`"));
+                self.report.skipped.push(format!("`{path}` is back, but has been edited since the job, through an open file or another hard link; the original is `{source}`"));
                 source = kept.clone();
+                needs_spare_copy = true;
             }
         }
         if !self.simulate(path, Some(old.status)) {
@@ -831,7 +833,7 @@ impl<'a> RunReverter<'a> {
                     "`{path}` is back as a copy, which is no longer a hard link to other files"
                 ));
             }
-            if old.status.links > 1 {
+            if old.status.links > 1 && !needs_spare_copy {
                 let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
             }
         }
@@ -854,7 +856,7 @@ impl<'a> RunReverter<'a> {
         for entry in self.entries {
             if let UndoRecord::Change { path, change, .. } = &entry.record
                 && entry.state == RecordState::Undone
-                && let Some(old) = change.original().filter(|it| it.status.links == 1)
+                && let Some(old) = change.original()
                 && let OriginalFate::Kept(kept) = &old.fate
                 && let Ok(copy) = spare_copy_path(kept)
                 && matches!(self.differs_from_spare_copy(path, old), Ok(true))
