@@ -448,13 +448,16 @@ impl TaskChangeWriter {
             subdirectory,
             originals,
         };
-        for applied in applier.apply(vec![changes]) {
-            let applied = applied.map_err(|error| failed(&error))?;
-            problems.extend(applied.problems.iter().map(DeliveryProblem::from));
+        let applied: Result<Vec<_>, _> = applier.apply(vec![changes]).into_iter().collect();
+        if applied.is_ok() {
+            applier.check_reads(&task, &report);
         }
-        applier.check_reads(&task, &report);
+        // A delivery that has failed may have emptied the trash first.
         for warning in applier.take_warnings() {
             self.client.frontend.warn(sanitize(&warning));
+        }
+        for applied in applied.map_err(|error| failed(&error))? {
+            problems.extend(applied.problems.iter().map(DeliveryProblem::from));
         }
         if let (false, Some(outside)) = (had_outside_files, &applier.summary().outside) {
             let outside = outside.display();
