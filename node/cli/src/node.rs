@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use etcetera::BaseStrategy;
 use swarm_api::{ApiError, ErrorCode, connect_socket, default_node_dir};
 use swarm_client::SwarmClient;
-use swarm_client::cache::persistent_cache_directory;
+use swarm_client::cache::{TEMPORARY_DIRECTORY_PREFIX, persistent_cache_directory};
 use swarm_daemon::{AllowCommandsFlag, NodeRuntime, NodeRuntimeOptions};
 use swarm_protocol::{JobSpec, SecretName};
 use tempfile::TempDir;
@@ -149,7 +149,7 @@ impl EmbeddedNode {
         let mode = fs::Permissions::from_mode(0o700);
         let dir = make_temporary(|| {
             tempfile::Builder::new()
-                .prefix("swarm-local-")
+                .prefix(TEMPORARY_DIRECTORY_PREFIX)
                 .permissions(mode)
                 .tempdir()
         });

@@ -17,6 +17,8 @@ use swarm_api::{ApiError, ErrorCode};
 
 use crate::frontend::Frontend;
 
+/// How the directories are named that a client deletes when it exits. No result may put a file into one.
+pub const TEMPORARY_DIRECTORY_PREFIX: &str = "swarm-tmp-";
 /// Name of the cache, under the user's XDG cache directory.
 const CACHE_DIRECTORY_NAME: &str = "swarm";
 /// See <https://bford.info/cachedir/>.
@@ -38,11 +40,17 @@ pub fn cache_directory(frontend: &dyn Frontend) -> Result<&'static Path, ApiErro
     Ok(CACHE_DIRECTORY.get_or_init(|| directory))
 }
 
+/// Where the user's cache is, whether or not it exists.
+pub(crate) fn persistent_cache_path() -> Option<PathBuf> {
+    let caches = etcetera::choose_base_strategy().ok()?.cache_dir();
+    Some(caches.join(CACHE_DIRECTORY_NAME))
+}
+
 /// Creates the user's cache. Returns `None` if it is not writable, or if another user owns it, as
 /// under `sudo`.
 pub fn persistent_cache_directory() -> Option<PathBuf> {
-    let caches = etcetera::choose_base_strategy().ok()?.cache_dir();
-    let directory = caches.join(CACHE_DIRECTORY_NAME);
+    let directory = persistent_cache_path()?;
+    let caches = directory.parent()?.to_owned();
     let mut builder = fs::DirBuilder::new();
     builder
         .recursive(true)
@@ -59,7 +67,7 @@ pub fn persistent_cache_directory() -> Option<PathBuf> {
 
 fn create_temporary_cache(frontend: &dyn Frontend) -> io::Result<PathBuf> {
     let directory = frontend
-        .create_temporary_directory("swarm-cache-", None)?
+        .create_temporary_directory(TEMPORARY_DIRECTORY_PREFIX, None)?
         .keep();
     tag_as_cache(&directory)?;
     Ok(directory)

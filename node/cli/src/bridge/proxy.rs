@@ -12,6 +12,7 @@ use std::{fs, thread};
 
 use swarm_api::ssh::{SshDestination, SshPrompts, URL_SCHEME, describe_failure, skip_to_greeting};
 use swarm_api::{ApiError, ErrorCode, REMOTE_NODE_FILE, SOCKET_NAME, SocketDir};
+use swarm_client::cache::TEMPORARY_DIRECTORY_PREFIX;
 use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
@@ -56,7 +57,7 @@ fn start(url: &str) -> Result<PathBuf, ApiError> {
     let private = fs::Permissions::from_mode(0o700);
     let directory = make_temporary(|| {
         tempfile::Builder::new()
-            .prefix("swarm-ssh-")
+            .prefix(TEMPORARY_DIRECTORY_PREFIX)
             .permissions(private)
             .tempdir()
     });

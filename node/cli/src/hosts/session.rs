@@ -10,6 +10,7 @@ use swarm_api::ssh::{
     GREETING, SSH_FAILURE_STATUS, SshDestination, SshPrompts, describe_failure, skip_to_greeting,
 };
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::cache::TEMPORARY_DIRECTORY_PREFIX;
 use swarm_protocol::codec;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
@@ -64,7 +65,7 @@ impl<'a> HostSession<'a> {
         // The path of a socket is limited to about 100 bytes, so $TMPDIR may be too long.
         let directory = make_temporary(|| {
             tempfile::Builder::new()
-                .prefix("swarm-ssh-")
+                .prefix(TEMPORARY_DIRECTORY_PREFIX)
                 .permissions(private)
                 .tempdir_in("/tmp")
         });

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
+use swarm_client::cache::TEMPORARY_DIRECTORY_PREFIX;
 use swarm_client::delivery::{ProjectRecord, resolve_without, state_directory};
 use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
@@ -327,7 +328,7 @@ fn spool_unless_regular(path: &Path) -> io::Result<PathBuf> {
 fn create_spool_directory() -> io::Result<PathBuf> {
     let mut builder = tempfile::Builder::new();
     builder
-        .prefix("swarm-stdin-")
+        .prefix(TEMPORARY_DIRECTORY_PREFIX)
         .permissions(Permissions::from_mode(0o700));
     make_temporary(|| builder.tempdir().map(TempDir::keep))
 }

@@ -392,7 +392,7 @@ fn targets_of(link: &WorkspacePath, text: &Path) -> Vec<WorkspacePath> {
 }
 
 /// Resolves the links in the part of a path that exists.
-fn real_location(path: &Path) -> PathBuf {
+pub(super) fn real_location(path: &Path) -> PathBuf {
     let resolved = path.ancestors().find_map(|ancestor| {
         let mut location = ancestor.canonicalize().ok()?;
         location.extend(path.strip_prefix(ancestor).ok()?);

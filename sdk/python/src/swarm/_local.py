@@ -91,7 +91,8 @@ class TemporaryNode:
 
     def __init__(self, options: Sequence[str], invitation: str = "") -> None:
         self.binary = find_binary()
-        self.root = Path(tempfile.mkdtemp(prefix="swarm-"))
+        # Results cannot put a file into a directory with this prefix.
+        self.root = Path(tempfile.mkdtemp(prefix="swarm-tmp-"))
         self.data_dir = self.root / "node"
         self.log_file = self.root / "node.log"
         self.owner_pid = os.getpid()

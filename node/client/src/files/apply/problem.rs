@@ -121,7 +121,7 @@ pub(super) enum Refusal {
         "its name has a newline or starts with `:::`, so a later list of files could name other paths"
     )]
     SeparatorInName,
-    #[error("swarm keeps its trash, its journals or a node's data there")]
+    #[error("swarm keeps its trash, its journals, its cache or a node's data there")]
     ReservedPath,
     #[error("its new mode would open a private file or directory to other users")]
     WidenedMode,

@@ -28,15 +28,19 @@ use super::unsent_state::find_removal_by_unsent_state;
 use super::validate::AcceptedChange;
 use super::version::{ClaimedEffect, PathClaim};
 use super::{ChangeApplier, TaskChanges};
+use crate::cache::{TEMPORARY_DIRECTORY_PREFIX, persistent_cache_path};
 use crate::files::compound::{
     database_companions, database_of_journal, is_hot_journal, journal_of_index,
 };
+use crate::files::on_demand::real_location;
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, to_workspace_path};
 
 /// What the checks of all results of a run have in common.
 pub(super) struct PolicyContext {
     /// The directory with the journals and the main root of the trash, and the links on the way to it.
     reserved_paths: Vec<WorkspacePath>,
+    /// The client's cache, whose files it trusts and evicts, and the links on the way to it.
+    cache_paths: Vec<WorkspacePath>,
     /// The devices and inodes of the ignore files, and of the links on the way to them.
     ignore_files: BTreeSet<(u64, u64)>,
     /// Their real paths, since an editor that saves one gives it another inode.
@@ -90,6 +94,12 @@ impl PolicyContext {
             reserved_paths: links
                 .chain(state_directory.and_then(|it| to_workspace_path(&it).ok()))
                 .collect(),
+            cache_paths: persistent_cache_path().map_or_else(Vec::new, |cache| {
+                let links = links_on_the_way(&cache).into_iter().map(|(link, _)| link);
+                links
+                    .chain(to_workspace_path(&real_location(&cache)))
+                    .collect()
+            }),
             linkable_directories: Mutex::default(),
             ignore_files: candidates
                 .iter()
@@ -245,6 +255,26 @@ impl ChangeApplier {
 }
 
 impl ResultPolicy<'_> {
+    /// Whether a change puts something into a client's cache or temporary directory, where it would be
+    /// deleted, or in the place of the cache. Clearing them is harmless.
+    fn adds_to_cache(&self, accepted: &AcceptedChange<'_>) -> bool {
+        let target = &accepted.target;
+        let mut paths = self.context.cache_paths.iter();
+        let is_temporary = |name: &[u8]| name.starts_with(TEMPORARY_DIRECTORY_PREFIX.as_bytes());
+        match accepted.change.kind {
+            FileChangeKind::Remove | FileChangeKind::Metadata | FileChangeKind::CreateDirectory => {
+                false
+            }
+            _ if target
+                .parent()
+                .is_some_and(|it| it.components().any(is_temporary)) =>
+            {
+                true
+            }
+            _ => paths.any(|it| it.starts_with(target) || target.starts_with(it)),
+        }
+    }
+
     fn check(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
         let (path, target) = (&accepted.change.path, &accepted.target);
         let takes_away = match accepted.change.kind {
@@ -267,6 +297,7 @@ impl ResultPolicy<'_> {
             || links_to_node_data
             || self.is_in_data_directory(target)
             || self.context.reserved_paths.iter().any(is_affected)
+            || self.adds_to_cache(accepted)
         {
             return Err(Refusal::ReservedPath);
         }
