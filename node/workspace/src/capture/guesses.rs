@@ -9,6 +9,9 @@
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use swarm_protocol::workspace::WORKSPACE_PATH_BYTES_MAX;
 
 use super::CaptureError;
 use super::file_system::{ResolvedPath, local_path};
@@ -17,6 +20,8 @@ use crate::selector::NamedPath;
 
 /// The characters that separate paths in lists and in program text.
 const TOKEN_DELIMITERS: &[u8] = b" \t\n,:;='\"`()[]{}<>|&@\\\0";
+/// The longest name on any common file system: 255 UTF-16 units of up to three bytes each.
+const FILE_NAME_BYTES_MAX: usize = 765;
 
 impl WorkspacePlanner<'_> {
     /// Whether `..` follows something that is no directory, as in `http://a/../../x`. Such text
@@ -103,13 +108,30 @@ impl WorkspacePlanner<'_> {
     }
 
     /// Whether a wildcard or `find` can have produced `text`. They also list links that lead nowhere,
-    /// and the entries of a directory that cannot be searched.
+    /// the entries of a directory that cannot be searched, and paths that are too long to be examined.
     pub(super) fn may_be_file_name(&self, text: &[u8]) -> bool {
         let path = local_path(&self.working_directory).join(OsStr::from_bytes(text));
-        path.symlink_metadata()
-            .err()
-            .is_none_or(|it| it.kind() == io::ErrorKind::PermissionDenied)
+        may_exist(&path)
     }
+}
+
+fn may_exist(path: &Path) -> bool {
+    let is_too_long = |path: &Path| path.as_os_str().len() > WORKSPACE_PATH_BYTES_MAX;
+    let mut too_long = path.ancestors().take_while(|it| is_too_long(it));
+    if too_long.any(|it| it.file_name().unwrap_or_default().len() > FILE_NAME_BYTES_MAX) {
+        return false;
+    }
+    let examinable = path.ancestors().find(|it| !is_too_long(it));
+    let error = examinable.and_then(|it| it.symlink_metadata().err());
+    !matches!(
+        error.map(|it| it.kind()),
+        Some(
+            io::ErrorKind::InvalidFilename
+                | io::ErrorKind::InvalidInput
+                | io::ErrorKind::NotADirectory
+                | io::ErrorKind::NotFound
+        )
+    )
 }
 
 /// The parts of a word that are guessed to be paths.

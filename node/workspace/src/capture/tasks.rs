@@ -264,10 +264,21 @@ fn parts_of_items(word: &ShellWord, items: &[&[u8]]) -> Vec<Vec<u8>> {
             && delimited
                 .any(|it| item.ends_with(&it[..1]) || item.windows(2).any(|pair| *pair == it[..2]))
     };
+    // In `../backup/{}`, an item with a space would choose any file of that directory.
+    let ends_within = |part: &[u8], item: &[u8]| {
+        let mut delimited = text
+            .windows(part.len() + 1)
+            .filter(|it| it.starts_with(part));
+        !part.is_empty()
+            && delimited.any(|it| {
+                let end = &it[part.len() - 1..];
+                item.starts_with(&end[1..]) || item.windows(2).any(|pair| pair == end)
+            })
+    };
     let is_from_item = |part: &&[u8]| {
-        items
-            .iter()
-            .any(|item| is_within(part, item) || starts_within(part, item))
+        items.iter().any(|item| {
+            is_within(part, item) || starts_within(part, item) || ends_within(part, item)
+        })
     };
     guesses_in(&text)
         .filter(is_from_item)
