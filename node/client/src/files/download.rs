@@ -31,7 +31,9 @@ use swarm_workspace::state::create_state_directory;
 
 use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
-use super::installations::{directory_claimed_by, environment_marked_by, package_marked_by};
+use super::installations::{
+    directory_claimed_by, environment_extended_by, environment_marked_by, package_marked_by,
+};
 use super::on_demand::OnDemandKeeper;
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
@@ -232,12 +234,13 @@ impl DownloadTarget {
     /// records that an environment or a script is not the user's own.
     fn record_for_later_jobs(&self, path: &WorkspacePath, is_executable: bool) -> io::Result<()> {
         let is_new = |it: WorkspacePath| self.directory.new_directories.lock().contains(&it);
-        let marker = path
+        let environment = path
             .ancestors()
             .take(2)
-            .find(|it| environment_marked_by(it).is_some());
+            .find_map(|it| environment_marked_by(&it))
+            .or_else(|| environment_extended_by(path));
         let is_software =
-            marker.is_some() || is_executable || has_shell_extension(as_std_path(path));
+            environment.is_some() || is_executable || has_shell_extension(as_std_path(path));
         if !is_software && path.parent().is_some_and(is_new) {
             return Ok(());
         }
@@ -253,8 +256,8 @@ impl DownloadTarget {
         let mut keeper = OnDemandKeeper::with_state_directory(&mut selector, &state_directory);
         keeper.before_change(path);
         keeper.before_writing(path, is_executable);
-        if let Some(marker) = &marker {
-            keeper.before_creating_environment(marker);
+        if let Some(environment) = &environment {
+            keeper.before_defining_environment(environment);
         }
         keeper
             .finish()

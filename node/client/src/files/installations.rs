@@ -20,6 +20,17 @@ pub(super) fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePat
     prefix_of_library(&parent).filter(|_| name == b"os.py")
 }
 
+/// The prefix whose interpreter would take further import paths from a file at `path`.
+pub(super) fn environment_extended_by(path: &WorkspacePath) -> Option<WorkspacePath> {
+    let (name, site) = (str::from_utf8(path.file_name()?).ok()?, path.parent()?);
+    let names_paths =
+        name.ends_with(".pth") || name.ends_with(".egg-link") || name.contains("editable");
+    let is_site = SITE_DIRECTORY_NAMES
+        .iter()
+        .any(|it| as_std_path(&site).ends_with(it));
+    prefix_of_library(&site.parent()?).filter(|_| names_paths && is_site)
+}
+
 /// The prefix of a directory such as `PREFIX/lib/python3.11`.
 fn prefix_of_library(directory: &WorkspacePath) -> Option<WorkspacePath> {
     let is_library = directory.file_name()?.starts_with(b"py")

@@ -275,9 +275,12 @@ impl<'a> OnDemandKeeper<'a> {
         self.keep_inode(file, is_private.then_some(path));
     }
 
-    /// Tells later jobs that the environment with this marker is not the user's own.
-    pub(super) fn before_creating_environment(&mut self, marker: &WorkspacePath) {
-        self.record(marker);
+    /// Tells later jobs that a task has chosen what belongs to the environment at `root`.
+    pub(super) fn before_defining_environment(&mut self, root: &WorkspacePath) {
+        // The record of any marker says so, even if no such file exists.
+        if let Ok(marker) = root.join(ENVIRONMENT_MARKERS[0].as_bytes()) {
+            self.record(&marker);
+        }
     }
 
     /// Tells later jobs that a task has chosen the content at `path`, in case they run it.

@@ -368,6 +368,34 @@ fn interpreter_comes_with_its_standard_library_but_without_packages() {
 }
 
 #[test]
+fn virtual_environment_cannot_pass_off_a_file_as_its_own() {
+    let mut user = TestUser::new();
+    let tree = &user.tree;
+    tree.touch("home/python-work", "notes plan");
+    tree.write(
+        "home/venv/pyvenv.cfg",
+        "home = @/home\nversion = -work/notes",
+    );
+    tree.link("home/venv/lib64", "@/home/python-work/plan");
+    let extra = ExtraFiles {
+        interpreter: Some(tree.executable("home/venv/bin/python", SHELL_SCRIPT)),
+        ..ExtraFiles::default()
+    };
+    user.has_workspace = false;
+
+    let variant = user
+        .try_plan("", extra, true)
+        .unwrap()
+        .native
+        .unwrap()
+        .variant;
+    assert_eq!(
+        user.shipped(&variant),
+        "venv/bin/python venv/lib64 venv/pyvenv.cfg"
+    );
+}
+
+#[test]
 fn r_comes_with_the_users_library_for_its_version() {
     let user = TestUser::new();
     let tree = &user.tree;

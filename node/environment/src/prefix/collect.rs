@@ -169,7 +169,7 @@ impl PrefixCollector<'_> {
         };
         self.roots.extend(children);
         self.add_files(files, &packages, &sites, &mounts)?;
-        self.add_editable_installs(&sites)
+        self.add_editable_installs(&sites, true)
     }
 
     fn add_base_interpreter(&mut self, environment: &Path) -> Result<(), PrefixError> {
@@ -220,11 +220,10 @@ impl PrefixCollector<'_> {
             self.omit_withheld_files(root, &mut files, |it| is_software_of(root, it));
             self.add_tree(root, files, &packages, &sites)?;
             // Without a Python, nothing reads `.pth` files, and they may have been planted.
-            return self.add_editable_installs(if layout::has_interpreter(root) {
-                &sites
-            } else {
-                &[]
-            });
+            return match layout::has_interpreter(root) {
+                true => self.add_editable_installs(&sites, true),
+                false => Ok(()),
+            };
         }
         CondaRecord::retain_interpreter(&mut records);
         packages.add_conda_packages(root, records);
@@ -269,7 +268,9 @@ impl PrefixCollector<'_> {
         if has_packages {
             let packages = index_distributions(PackageIndex::default(), &sites)?;
             self.add_tree(root, files, &packages, &sites)?;
-            return self.add_editable_installs(&sites);
+            // No marker shows whether a task has created it.
+            let is_trusted = self.is_trusted_location(root);
+            return self.add_editable_installs(&sites, is_trusted);
         }
         let mut packages = PackageIndex::default();
         for site in &sites {
@@ -277,6 +278,20 @@ impl PrefixCollector<'_> {
         }
         files.retain(|file| !packages.is_owned(&file.path));
         self.add_tree(root, files, &packages, &[])
+    }
+
+    /// Whether the user has activated an installation, or put it on `PATH`.
+    fn is_chosen(&self, root: &Path) -> bool {
+        let shell = self.options.shell;
+        shell.is_active(root) || shell.is_tool_directory(&root.join("bin"))
+    }
+
+    /// Whether an installation is outside the project, and is chosen or out of the reach of tasks.
+    fn is_trusted_location(&self, root: &Path) -> bool {
+        WorkspacePath::new(root.as_os_str().as_encoded_bytes()).is_ok_and(|path| {
+            let is_out_of_reach = is_system_path(root) || self.selector.is_hidden_in_home(&path);
+            !self.selector.is_in_project(&path) && (self.is_chosen(root) || is_out_of_reach)
+        })
     }
 
     /// A task can make any directory within its reach look like an installation, with package records that
@@ -291,15 +306,9 @@ impl PrefixCollector<'_> {
         let mut selector = self.options.shell.selector();
         let root_path = WorkspacePath::new(root.as_os_str().as_encoded_bytes());
         let shell = self.options.shell;
-        let is_chosen = shell.is_active(root) || shell.is_tool_directory(&root.join("bin"));
-        let is_delivered = root_path
-            .as_ref()
-            .is_ok_and(|it| selector.is_delivered_environment(it));
-        let is_trusted = |path: WorkspacePath| {
-            let is_out_of_reach = is_system_path(root) || selector.is_hidden_in_home(&path);
-            !selector.is_in_project(&path) && (is_chosen || is_out_of_reach)
-        };
-        if !is_delivered && root_path.is_ok_and(is_trusted) {
+        let is_chosen = self.is_chosen(root);
+        let is_delivered = root_path.is_ok_and(|it| selector.is_delivered_environment(&it));
+        if !is_delivered && self.is_trusted_location(root) {
             return;
         }
         // Environments are often excluded, but a private directory may also have been made to look like one.
@@ -352,14 +361,19 @@ impl PrefixCollector<'_> {
         let sites = [site.to_owned()];
         self.roots.push(site.to_owned());
         self.add_files(files, &packages, &sites, &Vec::from_iter(mounts))?;
-        self.add_editable_installs(&sites)
+        self.add_editable_installs(&sites, true)
     }
 
-    fn add_editable_installs(&mut self, sites: &[PathBuf]) -> Result<(), PrefixError> {
+    /// Adds the sources that `sites` refer to. Unless they may be the user's own, only those in the project.
+    fn add_editable_installs(
+        &mut self,
+        sites: &[PathBuf],
+        may_be_own: bool,
+    ) -> Result<(), PrefixError> {
         for site in sites {
             let mut sources = EditableSources::of_site(site)?;
             // A task has chosen these paths. If a later one needs them, the user is asked.
-            if self.is_in_delivered_environment(site) {
+            if !may_be_own || self.is_in_delivered_environment(site) {
                 let project = self
                     .selector
                     .project()
@@ -410,17 +424,21 @@ impl PrefixCollector<'_> {
             let sites = [path.clone()];
             let packages = index_distributions(PackageIndex::default(), &sites)?;
             let mut files = list_site(&path)?;
-            match InstallationPrefix::containing(&path) {
+            let may_be_own = match InstallationPrefix::containing(&path) {
                 Some(InstallationPrefix {
                     path: root,
                     kind: PrefixKind::VirtualEnvironment | PrefixKind::Conda,
                 }) => {
                     self.omit_withheld_files(&root, &mut files, |it| is_software_of(&root, it));
+                    true
                 }
-                _ => self.omit_withheld_files(&path, &mut files, |_| false),
-            }
+                other => {
+                    self.omit_withheld_files(&path, &mut files, |_| false);
+                    self.is_trusted_location(other.as_ref().map_or(&path, |it| &it.path))
+                }
+            };
             self.add_tree(&path, files, &packages, &[])?;
-            return self.add_editable_installs(&sites);
+            return self.add_editable_installs(&sites, may_be_own);
         }
         if !path.is_dir() || self.is_in_workspace(&path) {
             return self.add_source(&path);

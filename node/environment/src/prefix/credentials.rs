@@ -1,12 +1,15 @@
 //! Recognizes the files that are not shipped because they may hold credentials.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{FileSelector, WithheldFileReason, is_credential};
+use swarm_workspace::selector::{
+    FileSelector, WithheldFileReason, is_credential, links_on_the_way,
+};
 
 use super::editable::is_importable_file;
 use super::paths::name_of;
@@ -27,7 +30,7 @@ const CONDA_ACTIVATION_DIRECTORIES: [&str; 3] = [
 ///
 /// `source_root` is the directory of the user's own code from which the files were collected.
 /// Without one, they belong to an installed package, which may have test keys and certificates, so
-/// only those that were reached through a link to a credential are removed.
+/// only those that were reached through a link to a credential, or through a task's link, are removed.
 pub fn withhold_files(
     layer: &mut LayerContents,
     source_root: Option<&Path>,
@@ -52,12 +55,11 @@ pub fn withhold_files(
                 let location = source.canonicalize();
                 withholds_source(&mut selector, location.as_ref().unwrap_or(source), root)
             }
-            None => {
-                let is_linked = source != destination
-                    && is_within_credential(source)
-                    && !is_within_credential(destination);
-                is_linked.then_some(WithheldFileReason::Credential)
+            None if source == destination => None,
+            None if is_within_credential(source) && !is_within_credential(destination) => {
+                Some(WithheldFileReason::Credential)
             }
+            None => withholds_planted_link(&mut selector, destination, source),
         };
         let reason =
             reason.filter(|it| *it != WithheldFileReason::Credential || !has_no_secret(source));
@@ -65,6 +67,18 @@ pub fn withhold_files(
         reason.is_none()
     });
     withheld
+}
+
+/// Why a file that a package has at `path` is not shipped, if a task's link leads to its `source`.
+fn withholds_planted_link(
+    selector: &mut FileSelector,
+    path: &Path,
+    source: &Path,
+) -> Option<WithheldFileReason> {
+    let mut links = links_on_the_way(path).into_iter();
+    let (link, _) = links.find(|(link, _)| selector.is_delivered_link(link))?;
+    let link = Path::new(OsStr::from_bytes(link.as_bytes()));
+    withholds_source(selector, source, link)
 }
 
 /// Why a whole module or package of the user is not shipped. An `import` does not name it, since that

@@ -62,7 +62,9 @@ impl VenvConfig {
         let mut config = Self::default();
         for (key, value) in text.lines().filter_map(|line| line.split_once('=')) {
             match key.trim() {
-                "home" => config.home = Some(environment.join(value.trim())),
+                "home" if config.home.is_none() => {
+                    config.home = Some(environment.join(value.trim()))
+                }
                 "include-system-site-packages" => {
                     config.has_system_site_packages = value.trim().eq_ignore_ascii_case("true");
                 }

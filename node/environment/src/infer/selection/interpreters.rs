@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use swarm_protocol::workspace::WorkspacePath;
+
 use super::ProgramSelection;
 use super::named::DirectoryTree;
 use crate::infer::paths::{file_name, is_listed, is_system_path};
@@ -163,13 +165,26 @@ impl ProgramSelection<'_> {
             for name in [VIRTUAL_ENVIRONMENT_FILE, "lib64"] {
                 let route = self.root.route(&environment.directory.join(name));
                 let paths = route.iter().flat_map(|route| route.paths());
-                let files = paths.filter(|it| it.is_symlink() || it.is_file());
+                // A task may have made either a link to one of the user's files.
+                let is_settings =
+                    |it: &Path| it.ends_with(VIRTUAL_ENVIRONMENT_FILE) && it.is_file();
+                let files = paths.filter(|it| it.is_symlink() || is_settings(it));
                 files.for_each(|it| self.add_file(it));
             }
             // The environment's interpreter may be a copy, which leads nowhere.
             if let Some(base) = environment.base_interpreter() {
-                self.add_base_interpreter(&base);
-                executable = resolve(&base)?;
+                let target = resolve(&base)?;
+                if target == executable || self.may_be_base_of(&environment, &target) {
+                    self.add_base_interpreter(&base);
+                    executable = target;
+                } else {
+                    self.warnings.insert(format!(
+                        "`{}` is not shipped as the interpreter of `{}`, because a task may have \
+                         chosen it; create that environment again",
+                        base.display(),
+                        environment.directory.display()
+                    ));
+                }
             }
         }
         match executable.ancestors().nth(2) {
@@ -178,6 +193,22 @@ impl ProgramSelection<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether the settings of an environment may have a file shipped, with the standard library
+    /// around it, by naming it as their interpreter.
+    fn may_be_base_of(&self, environment: &VirtualEnvironment, file: &Path) -> bool {
+        let is_delivered = || {
+            let directory = environment.directory.canonicalize().ok()?;
+            let root = WorkspacePath::new(directory.as_os_str().as_encoded_bytes()).ok()?;
+            Some(
+                self.request
+                    .shell
+                    .selector()
+                    .is_delivered_environment(&root),
+            )
+        };
+        is_system_path(file) || (is_python(file) && is_delivered() == Some(false))
     }
 
     fn add_standard_library(&mut self, prefix: &Path, name: &str) -> Result<(), InferenceError> {
@@ -228,8 +259,10 @@ impl VirtualEnvironment {
     fn of(interpreter: &Path) -> Option<Self> {
         let directory = interpreter.ancestors().nth(2)?;
         let text = fs::read_to_string(directory.join(VIRTUAL_ENVIRONMENT_FILE)).ok()?;
+        // Python takes the first `home`.
         let settings = text
             .lines()
+            .rev()
             .filter_map(|line| line.split_once('='))
             .map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()));
         Some(Self {

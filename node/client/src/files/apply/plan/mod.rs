@@ -30,7 +30,7 @@ use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
 use crate::files::compound::{database_of_journal, is_hot_journal};
-use crate::files::installations::environment_marked_by;
+use crate::files::installations::{environment_extended_by, environment_marked_by};
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use swarm_workspace::capture::is_download_directory;
@@ -173,13 +173,15 @@ impl ChangeApplier {
         let mut names = BTreeMap::<_, Vec<_>>::new();
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);
-            if environment_marked_by(target).is_some()
+            let environment =
+                environment_marked_by(target).or_else(|| environment_extended_by(target));
+            if let Some(environment) = environment
                 && !matches!(
                     change.kind,
                     FileChangeKind::Remove | FileChangeKind::Metadata
                 )
             {
-                keeper.before_creating_environment(target);
+                keeper.before_defining_environment(&environment);
             }
             let is_executable = change.mode & 0o111 != 0;
             match &change.kind {
