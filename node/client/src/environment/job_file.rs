@@ -21,7 +21,7 @@ use swarm_jobfile::{
     StageEnvironmentRequest, SubmitterResolver, text,
 };
 use swarm_protocol::{ENVIRONMENT_PROGRAMS_MAX, EnvironmentTarget, EnvironmentVariant, Hash};
-use swarm_workspace::capture::InvokedPrograms;
+use swarm_workspace::capture::{InvokedPrograms, TaskInput};
 
 use super::{
     BuiltEnvironment, ImageRequest, LocalSoftwareRequest, activate_conda, find_on_search_path,
@@ -248,27 +248,30 @@ fn uses_only_the_nodes_software(request: &StageEnvironmentRequest<'_>) -> bool {
 fn invoked_programs(request: &StageEnvironmentRequest<'_>) -> InvokedPrograms {
     let mut programs = InvokedPrograms::default();
     programs.add_commands(&request.commands, &|path| read_input(request, path));
-    if !request.sets_search_path {
-        return programs;
+    if request.sets_search_path {
+        // The other programs may be among the inputs.
+        programs.relax(|name| request.commands.iter().any(|argv| argv[0] == name));
     }
-    // The other programs may be among the inputs.
-    let mut guesses = InvokedPrograms::default();
-    for (name, _) in programs.iter() {
-        let is_command = request.commands.iter().any(|argv| argv[0] == name);
-        guesses.insert(name, is_command);
-    }
-    guesses
+    programs
 }
 
 /// Reads the start of the input that a task has at `path`.
-fn read_input(request: &StageEnvironmentRequest<'_>, path: &str) -> Option<Vec<u8>> {
+fn read_input(request: &StageEnvironmentRequest<'_>, path: &str) -> Option<TaskInput> {
     let relative = path.strip_prefix("/in/").or(path.strip_prefix("./"));
     match request.input_files.get(relative.unwrap_or(path))? {
-        BlobContentSource::Memory(bytes) => Some(bytes.clone()),
+        BlobContentSource::Memory(bytes) => Some(TaskInput {
+            content: bytes.clone(),
+            source: None,
+        }),
         BlobContentSource::File(path) => {
-            let mut bytes = Vec::new();
-            let mut start = File::open(path).ok()?.take(SCRIPT_BYTES_MAX);
-            start.read_to_end(&mut bytes).ok().map(|_| bytes)
+            let source = path.canonicalize().ok()?;
+            let mut content = Vec::new();
+            let mut start = File::open(&source).ok()?.take(SCRIPT_BYTES_MAX);
+            start.read_to_end(&mut content).ok()?;
+            Some(TaskInput {
+                content,
+                source: Some(source),
+            })
         }
     }
 }

@@ -68,7 +68,7 @@ pub use self::misses::{
     MissedPath, PathToAskFor, TaskMisses, WorkspaceAdjustments,
 };
 use self::plan::{PathUse, WorkspacePlanner, paths_used_as};
-pub use self::programs::InvokedPrograms;
+pub use self::programs::{InvokedPrograms, TaskInput};
 pub use self::scripts::{find_metadata_test, template_names};
 pub use self::session::{CallCaptureError, CallWorkspace, CallerContext, CaptureSession};
 use self::shell::ShellEnvironment;

@@ -4,8 +4,8 @@
 //! in the working directory. The others and all libraries belong to the job's environment, which
 //! `swarm-environment` builds from the report.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
@@ -21,33 +21,60 @@ const SHELLS: [&str; 3] = ["bash", "dash", "sh"];
 
 /// The programs that commands start: names to look up in `PATH`, and absolute paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct InvokedPrograms(BTreeMap<String, bool>);
+pub struct InvokedPrograms {
+    is_required: BTreeMap<String, bool>,
+    /// For a program that a job's input script names by its path, that script on this machine.
+    scripts: BTreeMap<String, PathBuf>,
+}
+
+/// A file that a task without a workspace has.
+pub struct TaskInput {
+    pub content: Vec<u8>,
+    /// Its path on this machine, unless the job itself has the content.
+    pub source: Option<PathBuf>,
+}
 
 impl InvokedPrograms {
     /// Each program, and whether it is required. The others are guesses, which may not exist.
     pub fn iter(&self) -> impl Iterator<Item = (&str, bool)> {
-        let programs = self.0.iter();
+        let programs = self.is_required.iter();
         programs.map(|(name, is_required)| (name.as_str(), *is_required))
     }
 
     /// Adds a program. Once it is required, it stays so.
     pub fn insert(&mut self, name: &str, is_required: bool) {
-        *self.0.entry(name.to_owned()).or_default() |= is_required;
+        *self.is_required.entry(name.to_owned()).or_default() |= is_required;
+    }
+
+    /// The local script from which the path of a program was taken, unless a command names it too.
+    pub fn script_naming(&self, program: &str) -> Option<&Path> {
+        self.scripts.get(program).map(PathBuf::as_path)
+    }
+
+    /// Makes all programs guesses, except those that `may_be_required`.
+    pub fn relax(&mut self, may_be_required: impl Fn(&str) -> bool) {
+        for (name, is_required) in &mut self.is_required {
+            *is_required &= may_be_required(name);
+        }
     }
 
     /// Adds what commands start that have no workspace: their programs, what wrappers and `sh -c`
-    /// run, and as guesses the programs of their shell scripts. `read_file` returns the content of a
+    /// run, and as guesses the programs of their shell scripts. `read_file` returns a
     /// task's file, given its path as a command has it.
     pub fn add_commands(
         &mut self,
         commands: &BTreeSet<Vec<String>>,
-        read_file: &dyn Fn(&str) -> Option<Vec<u8>>,
+        read_file: &dyn Fn(&str) -> Option<TaskInput>,
     ) {
         let quote = |word: &String| format!("'{}'", word.replace('\'', r"'\''"));
         let line = |argv: &Vec<String>| Vec::from_iter(argv.iter().map(quote)).join(" ");
-        let mut pending = Vec::from_iter(commands.iter().map(|it| (line(it).into_bytes(), true)));
+        // The commands come first, so that their own paths are not attributed to a script.
+        let lines = commands
+            .iter()
+            .map(|it| (line(it).into_bytes(), None, true));
+        let mut pending = VecDeque::from_iter(lines);
         let mut visited = BTreeSet::new();
-        while let Some((text, is_required)) = pending.pop() {
+        while let Some((text, source, is_required)) = pending.pop_front() {
             let analysis = shell::analyze(&text, &ShellEnvironment::default());
             for (name, is_needed) in searched_programs(&analysis) {
                 self.insert(name, is_required && is_needed);
@@ -57,9 +84,12 @@ impl InvokedPrograms {
                     continue;
                 }
                 match read_file(&path) {
-                    Some(script) => pending.push((shell_code(&script).to_vec(), false)),
+                    Some(TaskInput { content, source }) => {
+                        pending.push_back((shell_code(&content).to_vec(), source, false));
+                    }
                     None if is_local_file(&path) => {
                         self.insert(&path, is_required);
+                        self.scripts.extend(source.clone().map(|it| (path, it)));
                     }
                     None => {}
                 }
@@ -217,7 +247,13 @@ mod tests {
         };
         let argv = ["sh", "-c", "bash -e /in/a.sh 'x y' | nice xz; /in/c"].map(String::from);
         let mut programs = InvokedPrograms::default();
-        programs.add_commands(&[argv.to_vec()].into(), &read_file);
+        let read_input = |path: &str| {
+            read_file(path).map(|content| TaskInput {
+                content,
+                source: None,
+            })
+        };
+        programs.add_commands(&[argv.to_vec()].into(), &read_input);
         let expected = [
             ("bash", true),
             ("lame", false),

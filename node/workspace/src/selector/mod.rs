@@ -371,7 +371,10 @@ impl FileSelector {
             has_shell_extension(local) || local.metadata().is_ok_and(|it| it.mode() & 0o111 != 0);
         // The record would have the name under which a task has written it.
         let has_other_name = local.metadata().is_ok_and(|it| it.nlink() > 1);
+        // A conflict copy has a task's content, whose record names the original.
+        let is_in_conflict_copy = script.ancestors().any(|it| original_of_copy(&it).is_some());
         self.delivered_scripts.contains(script)
+            || is_in_conflict_copy
             || ((!is_recordable || has_other_name) && self.is_in_project(script))
     }
 

@@ -147,6 +147,11 @@ impl<'a> ProgramSelection<'a> {
             self.add_named(name)?;
         }
         for program in &request.programs {
+            if let Some(script) = &program.script
+                && !self.accepts_mention(script, Path::new(&program.name))
+            {
+                continue;
+            }
             let program_use = ProgramUse {
                 is_required: program.is_required,
                 source: ProgramSource::Command,

@@ -460,7 +460,7 @@ impl ProgramSelection<'_> {
 
     /// Whether a `script` may have a file shipped by naming its path. One that a task has written cannot
     /// choose among the user's files outside the project. Reports it if not.
-    fn accepts_mention(&mut self, script: &Path, path: &Path) -> bool {
+    pub(super) fn accepts_mention(&mut self, script: &Path, path: &Path) -> bool {
         let Some(route) = self.root.route(path).filter(|_| !is_system_path(script)) else {
             return true;
         };
