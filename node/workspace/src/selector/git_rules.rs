@@ -161,15 +161,17 @@ impl GitIgnoreRules {
                 let former_versions = self.former_patterns.versions_in(directory);
                 let mut patterns =
                     DirectoryPatterns::read(directory, &self.project, spelling, &former_versions);
-                let has_delivered_negation = patterns.own.num_whitelists() > 0
-                    && directory
-                        .join(b".gitignore")
-                        .is_ok_and(|it| self.delivered_files.contains(&it));
-                if has_delivered_negation {
-                    let [exclude_file, _] = PATTERN_FILES.map(|it| local_path(directory).join(it));
-                    let overridden =
-                        read_patterns(&[exclude_file], directory, &self.project, spelling);
-                    patterns.former.push(overridden);
+                if patterns.own.num_whitelists() == 0 {
+                    return patterns;
+                }
+                let [exclude_file, _] = PATTERN_FILES.map(|it| local_path(directory).join(it));
+                let excluded = read_patterns(&[exclude_file], directory, &self.project, spelling);
+                let is_delivered = directory
+                    .join(b".gitignore")
+                    .is_ok_and(|it| self.delivered_files.contains(&it));
+                // A task can create a repository, and no negation in its exclude file is for outer patterns.
+                if is_delivered || excluded.num_whitelists() > 0 {
+                    patterns.former.push(excluded);
                     patterns.may_negate = false;
                 }
                 patterns

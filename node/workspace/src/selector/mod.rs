@@ -753,21 +753,27 @@ impl FileSelector {
         path: &Path,
         named: &Path,
     ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
-        let (Some(location), Some(named)) = (real_location(path), real_path(named)) else {
+        let (Some(location), Some(real_named)) = (real_location(path), real_path(named)) else {
             return Ok(None);
         };
         let is_directory = path.is_dir();
-        let around = location.starts_with(&named).then_some(&named);
-        let own = self.withholds_entry(&location, is_directory, around)?;
-        match path.is_symlink().then(|| real_path(path)).flatten() {
-            Some(target) if own.is_none() => {
-                let is_chosen_by_task =
-                    self.is_delivered_link(&location) && self.is_on_demand_outside(&target, &named);
-                let withheld = self.withholds_link_target(&target, is_directory, &named)?;
-                Ok(withheld.or(is_chosen_by_task.then_some(WithheldFileReason::LinkToIgnoredFile)))
-            }
-            _ => Ok(own),
+        let around = location.starts_with(&real_named).then_some(&real_named);
+        let mut withheld = self.withholds_entry(&location, is_directory, around)?;
+        let target = path.is_symlink().then(|| real_path(path)).flatten();
+        if let Some(target) = target.as_ref().filter(|_| withheld.is_none()) {
+            withheld = self.withholds_link_target(target, is_directory, &real_named)?;
         }
+        let is_chosen_by_task = withheld.is_none()
+            && self.is_on_demand_outside(&target.unwrap_or(location), &real_named)
+            && self.has_delivered_link_below(path, named);
+        Ok(withheld.or(is_chosen_by_task.then_some(WithheldFileReason::LinkToIgnoredFile)))
+    }
+
+    /// Whether a task has created any of the links that lead from the directory `named` to `path`.
+    fn has_delivered_link_below(&mut self, path: &Path, named: &Path) -> bool {
+        let to_named = links_on_the_way(named);
+        let mut links = links_on_the_way(path).into_iter();
+        links.any(|link| !to_named.contains(&link) && self.is_delivered_link(&link.0))
     }
 
     /// The outermost of a path and the directories around it that is withheld unless it is named.
