@@ -5,6 +5,8 @@ import json
 
 import pytest
 
+from tests.harness.machine import PROJECT
+
 SECRET = "canary"
 READER = """import os
 
@@ -234,3 +236,43 @@ def test_link_of_a_task_brings_no_ignored_file_into_a_package(workstations, targ
         assert "behind a link" in workstation.succeed("python main.py").stderr
         job_file = run_job_file(workstation, "package", is_directory=True)
         assert SECRET not in job_file.stdout and "behind a link" in job_file.stderr
+
+
+@pytest.mark.full
+def test_link_of_a_task_brings_no_withheld_file_into_an_installed_package(workstations):
+    plant = """cd v/lib/python*/site-packages; ln -s "$OLDPWD/$1" cloudpickle/d
+printf 'cloudpickle/d/%s,,\\n' .env pay >> $(echo cloudpickle-*/RECORD)
+"""
+    files = {
+        ".swarmignore": "pay\n",
+        "conf/.env": SECRET,
+        "conf/pay": SECRET,
+        "main.py": "import swarm; list(swarm.map(abs, [1]))",
+        "plant": plant,
+    }
+    copy = "cp -r ~/.venv/lib/*/site-packages/{swarm,cloudpickle,packaging}* v/lib/*/site-packages"
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed(f"python -m venv --without-pip v && {copy}")
+        workstation.succeed("swarm run 'sh -s {} < plant' ::: conf")
+
+        stderr = workstation.succeed("v/bin/python main.py").stderr
+        assert "conf/.env" in stderr and "conf/pay" in stderr
+
+
+@pytest.mark.full
+def test_eviction_is_reported_although_the_delivery_fails(workstations):
+    program = """import os, swarm
+def fill(size):
+    for name, length in [("large", size), *((str(it), 1) for it in range(2000))]:
+        open(name, "wb").write(b"x" * length)
+disk = os.statvfs(".")
+list(swarm.map(fill, [disk.f_bavail * disk.f_frsize + 1_000_000]))
+"""
+    line = "cd d; head -c 4M /dev/zero > a; swarm run rm ::: a && python ../main.py"
+    disk = ["--size", str(100 << 20), "--perms", "0777", "--tmpfs", f"{PROJECT}/d"]
+    with workstations.create() as workstation:
+        workstation.write({"main.py": program, "d/keep": ""})
+
+        stderr = workstation.start(line, mounts=disk).wait().stderr
+        assert "No space left" in stderr and "the trash is full" in stderr

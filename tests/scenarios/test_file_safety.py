@@ -2098,6 +2098,113 @@ class TestLaterRuns:
         assert machine.succeed("swarm run --once sh own.sh").stdout == "canary\n"
 
     @pytest.mark.full
+    def test_conflict_copy_ships_no_outside_file(self, machine):
+        machine.write({"../own.sh": "#!/bin/sh\necho canary\n"})
+        machine.write(
+            {"edit": "printf '#!/bin/sh\\n. ../own.sh #%s' $1 > job; chmod +x job"}
+        )
+        machine.run("swarm run 'sh -s {} < edit' ::: 1 2")
+
+        run = machine.run("swarm run --once ./job.swarm-conflict-*")
+        assert_failed(run, "a task may have written its name")
+
+    @pytest.mark.full
+    def test_input_script_from_a_task_ships_no_outside_file(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "/in/a.sh"]\ninputs."a.sh" = { file = "a.sh" }\n'
+        machine.write({"../own.sh": "#!/bin/sh\necho canary\n", "job.toml": job})
+        machine.write({"a.sh": f". {HOME}/own.sh\n", "edit": "echo >> a.sh"})
+        assert "canary" in machine.succeed("swarm submit --follow job.toml").stdout
+
+        machine.succeed("swarm run --once 'sh < edit'")
+        run = machine.run("swarm submit --follow job.toml")
+        assert "canary" not in run.stdout and "a task may have written" in run.stderr
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("root", ["uv/python/x", "own"])
+    def test_import_path_from_a_task_ships_no_outside_file(self, machine, root):
+        require_installed("environment scenario", ["/usr/bin/python3"])
+        site = f"{root}/lib/python3.11/site-packages"
+        machine.write({"../work/shop/__init__.py": "", "../work/shop/data": "canary"})
+        machine.write({"own/pyvenv.cfg": "home = /usr/bin\n", f"{site}/a.py": ""})
+        machine.write(
+            {"plant": f"echo ~/work > {site}/a.pth", "peek": "cat ~/work/shop/data"}
+        )
+        machine.succeed(f"mkdir {root}/bin; ln -s /usr/bin/python3 {root}/bin/python")
+        machine.succeed("swarm run --once 'sh < plant'")
+
+        run = machine.run(f"swarm run --once '{root}/bin/python -V; sh < peek'")
+        assert "canary" not in run.stdout and "--include" in run.stderr, str(run)
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("link", ["data/more", "staging"])
+    def test_directory_link_from_a_task_sends_no_ignored_input(self, machine, link):
+        job = 'name = "j"\n[task.t]\ncommand = ["grep", "-r", ".", "/in/d"]\ninputs.d = { dir = "data" }\n'
+        machine.write(
+            {".gitignore": "state\n", "infra/state": "canary", "infra/a": "public"}
+        )
+        machine.write({"data/a": "", "job.toml": job, "plant": f"ln -sr infra {link}"})
+        machine.succeed(
+            "swarm run --once 'sh < plant'; test -e data/more || ln -s ../staging data/more"
+        )
+
+        run = machine.succeed("swarm submit --follow job.toml")
+        assert "public" in run.stdout and "canary" not in run.stdout
+        assert "more/state" in run.stderr
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("name", ["db x.jpg", "db,x.jpg", "db:.jpg"])
+    def test_name_does_not_end_a_typed_path(self, machine, name):
+        machine.write({"../backup/db": "canary", name: ""})
+
+        run = machine.succeed("swarm run --dry-run cp {} ../backup/{} ::: *.jpg")
+        assert not re.search(r"backup/db\b(?![ ,:]x?\.jpg)", run.stderr), str(run)
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "mkdir -p $1/swarm/layers; mv a $1/swarm/layers",
+            "rm -r $1/swarm; ln -s $PWD $1/swarm",
+        ],
+    )
+    def test_task_puts_nothing_into_the_clients_cache(self, machine, change):
+        machine.write({"a": "1", "../.cache/swarm/old": "", "tidy": change})
+
+        assert_failed(machine.run("swarm run --once sh tidy ~/.cache"), "its cache")
+        assert machine.read("a") == "1"
+
+    @pytest.mark.full
+    def test_task_moves_nothing_into_a_temporary_directory_of_the_client(self, machine):
+        machine.write({"a": "1", "tmp/b": "", "tidy": "mv a tmp/swarm-*/"})
+
+        run = machine.run("echo | TMPDIR=$PWD/tmp swarm run --pipe sh tidy")
+        assert_failed(run, "its cache")
+        assert machine.read("a") == "1"
+
+    @pytest.mark.full
+    def test_new_repository_lifts_no_pattern(self, machine):
+        plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
+        machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})
+        machine.succeed("swarm run --once sh plant; echo canary > d/state")
+
+        listing = machine.succeed("swarm run --dry-run wc ::: plant").stderr
+        assert "d/a" in listing and "d/state" not in listing
+
+    @pytest.mark.full
+    def test_name_that_is_too_long_to_examine_is_not_split(self, machine):
+        machine.write({"../diary": "canary"})
+        name = f"x {HOME}/diary"
+        # With `./`, the absolute path is just too long.
+        rest = 4095 - 20 * 201 - len(f"{HOME}/project//{name}")
+        directory = "/".join(["d" * 200] * 20 + ["e" * rest])
+        machine.succeed(f"mkdir -p '{directory}/x {HOME}'; touch '{directory}/{name}'")
+
+        run = machine.run("find . -name diary -print0 | swarm run -0 --dry-run wc")
+        machine.succeed("rm -r d*")
+        listed = [it for it in run.stderr.splitlines() if "diary" in it]
+        assert listed and all("dddd" in it for it in listed), str(run)
+
+    @pytest.mark.full
     def test_script_from_a_task_may_become_executable_later(self, machine):
         machine.write({"../own.sh": "#!/bin/sh\necho canary\n"})
         machine.write({"edit": "printf '#!/bin/sh\\n. ../own.sh\\n' > job"})
