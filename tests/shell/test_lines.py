@@ -150,6 +150,7 @@ def assert_undone(oracle, case, kill_delivery="-", kill_undo="-"):
     events = run.notes.splitlines()
     assert run.exit_code is not None, "the line timed out"
     assert "checked" in events
+    assert "copied the original of an open file" not in events or "exec 3>" in case.line
     assert [it for it in events if it.startswith("failed")] == []
     return events
 
