@@ -1117,6 +1117,18 @@ class TestSharedFiles:
         run = machine.run("swarm run ./step.sh ::: a b")
         assert_failed(run, "conflict: `log`", "`-j1`")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "fill, is_reported", [("touch", True), ("echo 1 >", False)]
+    )
+    def test_marker_is_no_cache_entry(self, machine, fill, is_reported):
+        machine.write(
+            {"cache/old": "", "step.sh": script(f"[ -e cache/k ] || {fill} cache/k")}
+        )
+
+        run = machine.succeed("swarm run ./step.sh ::: a b")
+        assert ("missing and created it" in run.stderr) == is_reported
+
     @pytest.mark.parametrize("lock", ["", "exec 9> lock; flock 9"])
     @pytest.mark.parametrize(
         "check", ["cmp -s a b", "[ -e a -a -e b ]", "ls; [ -e a -a -e b ]"]
@@ -1560,6 +1572,7 @@ class TestSharedFiles:
         [
             ("sh", "[ -O $1 ] && rm $1"),
             ("perl", "for (@ARGV) { unlink if -C $_ < 9 }"),
+            ("perl", "for (@ARGV) { unlink if (stat $_)[8] < time + 9 }"),
             ("python3", "import os\nif os.stat('a').st_nlink == 1: os.remove('a')"),
         ],
     )

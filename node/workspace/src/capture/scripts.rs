@@ -19,8 +19,9 @@ const SCRIPT_BYTES_MAX: u64 = 1_000_000;
 const TEMPLATES_MAX: usize = 64;
 const TEMPLATE_BYTES_MAX: u64 = 64 << 10;
 /// How Python, JavaScript, PHP, Ruby and Perl read the metadata that is not sent.
-const METADATA_TESTS: [&str; 19] = [
+const METADATA_TESTS: [&str; 24] = [
     ".st_atime",
+    ".st_blocks",
     ".st_ctime",
     ".st_gid",
     ".st_nlink",
@@ -34,12 +35,18 @@ const METADATA_TESTS: [&str; 19] = [
     "fileatime(",
     "filectime(",
     "File.ctime",
+    "$atime",
     "$nlink",
+    "->atime",
+    "->ctime",
+    "->nlink",
     " (-A ",
     " (-C ",
     "if -A ",
     "if -C ",
 ];
+/// The link count, the owner, and the access and change times in the list that Perl's `stat` returns.
+const STAT_FIELD_INDEXES: [&str; 5] = [")[3]", ")[4]", ")[5]", ")[8]", ")[10]"];
 /// How shell code reads a variable whose name is a value, or selects some from a list of all.
 const INDIRECT_EXPANSIONS: [&str; 13] = [
     "${!",
@@ -285,6 +292,15 @@ pub fn find_metadata_test(text: &[u8]) -> Option<&'static str> {
     let mut lines = text
         .lines()
         .filter(|it| !it.contains("utime") && !it.contains("chown"));
-    let test = lines.find_map(|line| METADATA_TESTS.iter().find(|it| line.contains(**it)))?;
-    Some(test.trim_start_matches("if ").trim_matches(['.', '(', ' ']))
+    let test = lines.find_map(|line| {
+        let fields = STAT_FIELD_INDEXES.iter().filter(|_| line.contains("stat"));
+        METADATA_TESTS
+            .iter()
+            .chain(fields)
+            .find(|it| line.contains(**it))
+    })?;
+    Some(
+        test.trim_start_matches("if ")
+            .trim_matches(['.', '(', ')', ' ']),
+    )
 }

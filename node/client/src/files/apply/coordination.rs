@@ -92,13 +92,14 @@ impl ChangeApplier {
     pub(super) fn warn_about_repeated_creation(
         &mut self,
         report: &WorkspaceReport,
-        FileChange {
+        change: &FileChange,
+    ) {
+        let FileChange {
             path,
             kind,
             modified,
             ..
-        }: &FileChange,
-    ) {
+        } = change;
         let kinds = report
             .accesses
             .as_ref()
@@ -114,8 +115,8 @@ impl ChangeApplier {
             || kinds.contains(AccessKinds::INSPECTED)
             || (kinds.contains(AccessKinds::READ) && !kinds.contains(AccessKinds::CREATED));
         let path = path.display_from(&self.manifest.working_directory);
-        // Whether another process has filled a cache affects only the time.
-        let is_cache = path.contains("cache");
+        // Whether another process has filled a cache affects only the time. An empty file is a marker.
+        let is_cache = path.contains("cache") && change.content_len() > 0;
         if has_tested
             && !is_cache
             && !std::mem::replace(&mut self.coordination.has_reported_creation, true)

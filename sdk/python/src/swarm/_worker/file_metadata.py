@@ -1,4 +1,4 @@
-"""Fails a call that uses the access time, change time, link count, inode or owner of a sent file.
+"""Fails a call that uses the access time, change time, link count, disk usage, inode or owner of a sent file.
 
 Those belong to the node's copy, so `max(files, key=os.path.getctime)` would pick any file.
 """
@@ -19,6 +19,7 @@ from .._paths import is_user_code
 UNSENT_FIELDS = (
     "st_atime",
     "st_atime_ns",
+    "st_blocks",
     "st_ctime",
     "st_ctime_ns",
     "st_gid",
