@@ -62,12 +62,16 @@ def test_calls_that_have_not_started_can_be_cancelled() -> None:
     assert isinstance(futures[0].exception(), swarm.CallCancelledError)
 
 
-def test_exception_that_leaves_the_block_cancels_the_rest() -> None:
+def test_exception_that_leaves_the_block_cancels_the_rest(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
     with pytest.raises(KeyError), swarm.Executor(max_workers=1) as pool:
         futures = [pool.submit(time.sleep, 0.2) for _ in range(1000)]
         raise KeyError
     assert all(future.done() for future in futures)
     assert futures[-1].cancelled()
+    count = sum(future.cancelled() for future in futures)
+    assert f"{count} of its calls did not run" in capfd.readouterr().err
 
 
 @pytest.mark.full

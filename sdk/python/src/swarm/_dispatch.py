@@ -89,6 +89,8 @@ class Dispatcher:
         # Counts the calls of `cancel`, so that a job that it missed is noticed.
         self._cancellations = 0
         self._accepts_returns = True
+        # The calls that were dropped although nobody had cancelled their futures.
+        self.cancelled_count = 0
 
     def add(self, queued: QueuedCall) -> None:
         """Queue a call. It waits until the futures among its arguments are done."""
@@ -126,6 +128,7 @@ class Dispatcher:
             self._blocked.clear()
             self._ready.clear()
             self._accepts_returns &= not is_final
+            self.cancelled_count += count_wanted(waiting)
         cancel_all(waiting)
         self._wake()
 
@@ -333,6 +336,8 @@ class Dispatcher:
             is_accepted = self._accepts_returns and cancellations == self._cancellations
             if is_accepted:
                 self._ready.extendleft(reversed(unfinished))
+            else:
+                self.cancelled_count += count_wanted(unfinished)
         self._wake()
         for queued, call in finished:
             queued.future._resolve(call.result)
@@ -360,6 +365,10 @@ class Dispatcher:
         for queued in calls:
             if queued.future.set_running_or_notify_cancel():
                 queued.future._resolve(error)
+
+
+def count_wanted(calls: Iterable[QueuedCall]) -> int:
+    return sum(not it.future.cancelled() for it in calls)
 
 
 def cancel_all(calls: Iterable[QueuedCall]) -> None:
