@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 from .. import _paths, _wire
 from .._errors import WorkspaceError
+from .shell_variables import PROCESS_EVENTS, unset_shell_variables
 
 # The sandbox's own directories, unless the caller has named a path in them.
 TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")
@@ -35,6 +36,7 @@ class WorkspaceObserver:
 
     def __init__(self) -> None:
         self._environment = guard_environment()
+        self._checks_commands = False
         self._hidden: frozenset[str] = frozenset()
         self._working_directory = os.getcwd()
         self.exit_handlers = ExitHandlers()
@@ -42,7 +44,17 @@ class WorkspaceObserver:
     def apply(self, settings: _wire.WorkspaceSettings) -> None:
         """Adopt the settings of the next task."""
         self._environment.withheld = settings.withheld
+        if settings.withheld and not self._checks_commands:
+            self._checks_commands = True
+            sys.addaudithook(self._check_command)
         self._hide_from_imports(settings.unlisted_directories)
+
+    def _check_command(self, event: str, args: tuple[Any, ...]) -> None:
+        """Fail before a shell would take a withheld variable for an empty one."""
+        if event in PROCESS_EVENTS:
+            for name in unset_shell_variables(event, args, self._working_directory):
+                if name in self._environment.withheld:
+                    self._environment.refuse(name)
 
     @contextlib.contextmanager
     def checking_variables(self) -> Iterator[None]:
@@ -192,7 +204,7 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
         except KeyError:
             if name not in self.withheld or not calling_user_code():
                 raise
-        self._refuse(name)
+        self.refuse(name)
 
     def __iter__(self) -> Iterator[str]:
         # Most loops only copy the variables for a subprocess, but settings are selected by prefix.
@@ -210,10 +222,11 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
             for name in self.withheld:
                 is_selected = name in words or name.startswith(prefixes)
                 if is_selected and os.fsencode(name) not in os.environb:
-                    self._refuse(name)
+                    self.refuse(name)
         return super().__iter__()
 
-    def _refuse(self, name: str) -> NoReturn:
+    def refuse(self, name: str) -> NoReturn:
+        """Fail the call for its use of a withheld variable."""
         self.read_error = WorkspaceError(
             f"a call read the variable `{name}`, which is not passed on because "
             f"{self.withheld[name]}\n"
