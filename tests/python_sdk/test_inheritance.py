@@ -1508,3 +1508,116 @@ def test_calls_inherit_the_settings_of_dask(tmp_path: Path) -> None:
                 print(*pool.map(work, [1]))
     """
     assert run_script(script, tmp_path).stdout == "1MiB\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "call, is_refused",
+    [
+        ("subprocess.run('echo $APP_SECRET', shell=True)", True),
+        ("subprocess.run(['bash', 'sign.sh'])", True),
+        ("subprocess.run(['./sign'])", True),
+        ("os.system('echo ${APP_SECRET:-none}')", True),
+        ("subprocess.run(['echo', '$APP_SECRET'])", False),
+        (
+            "subprocess.run('echo $APP_SECRET', shell=True, env={'APP_SECRET': ''})",
+            False,
+        ),
+        ("os.system('APP_SECRET=1; echo $APP_SECRET')", False),
+    ],
+)
+def test_shell_does_not_expand_a_withheld_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, is_refused: bool
+) -> None:
+    monkeypatch.setenv("APP_SECRET", "pepper")
+    for name in ["sign", "sign.sh"]:
+        (tmp_path / name).write_text("#!/bin/sh\necho $APP_SECRET\n")
+        (tmp_path / name).chmod(0o755)
+    script = f"""
+        import os, subprocess
+        def sign(): {call}
+        if __name__ == "__main__":
+            with swarm.Executor() as pool:
+                print(pool.submit(sign).exception())
+    """
+    stdout = run_script(script, tmp_path).stdout
+    assert ("`APP_SECRET`" in stdout) if is_refused else stdout.endswith("None\n")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "creation, use, is_reported",
+    [
+        ("multiprocessing.Value('i')", "shared.value += 1", True),
+        ("multiprocessing.RawArray('i', 1)", "shared[0] = 1", True),
+        ("mmap.mmap(-1, 8)", "shared[0] = 1", True),
+        ("mmap.mmap(-1, 8, access=mmap.ACCESS_READ)", "shared[0]", False),
+        ("multiprocessing.Value('i')", "pass", False),
+    ],
+)
+def test_shared_memory_of_a_module_is_reported(
+    tmp_path: Path, creation: str, use: str, is_reported: bool
+) -> None:
+    module = f"import mmap, multiprocessing\nshared = {creation}\ndef count(): {use}\n"
+    (tmp_path / "stats.py").write_text(module)
+    script = """
+        import multiprocessing, stats
+        def work(_): stats.count()
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork", force=True)
+            with swarm.Pool(1) as pool:
+                pool.map(work, [1])
+    """
+    assert ("its own `shared`" in run_script(script, tmp_path).stderr) == is_reported
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "setup, work, is_reported",
+    [
+        ("np.random.seed(1)", "return numpy.random.rand()", True),
+        ("np.random.seed(1)", "numpy.random.seed(_); numpy.random.rand()", False),
+        ("np.random.seed(1)", "return 1", False),
+        ("with yaml.errstate(): pass", "return yaml.dump(1)", True),
+    ],
+)
+def test_setup_is_reported_if_a_module_relies_on_it(
+    tmp_path: Path, setup: str, work: str, is_reported: bool
+) -> None:
+    (tmp_path / "model.py").write_text(f"import numpy, yaml\ndef work(_): {work}\n")
+    script = f"""
+        import contextlib, multiprocessing, numpy as np, model, yaml
+        setattr(yaml, "errstate", contextlib.nullcontext)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            {setup}
+            list(swarm.map(model.work, [1]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert ("does not apply to them" in stderr) == is_reported
+
+
+@pytest.mark.full
+def test_executor_inherits_the_settings_at_its_first_call(tmp_path: Path) -> None:
+    script = """
+        import decimal, multiprocessing
+        def third(): return decimal.Decimal(1) / 3
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            with swarm.Executor() as executor, swarm.Pool(1) as pool:
+                decimal.getcontext().prec = 2
+                print(executor.submit(third).result(), len(str(pool.apply(third))))
+    """
+    assert run_script(script, tmp_path).stdout == "0.33 30\n"
+
+
+@pytest.mark.full
+def test_formula_sees_a_variable_that_the_main_block_has_set(tmp_path: Path) -> None:
+    script = """
+        RATE = 1
+        def evaluate(formula): return eval(formula)
+        if __name__ == "__main__":
+            RATE = 2
+            print(*swarm.map(evaluate, ["10 * RATE"]))
+    """
+    assert run_script(script, tmp_path).stdout == "20\n"

@@ -142,7 +142,6 @@ class Executor(futures.Executor):
             calls_per_process_max=max_tasks_per_child,
             has_own_workers=True,
             would_fork=would_fork,
-            library_settings=_settings.read_all() if would_fork else {},
             is_new_pool=False,
         )
         if initializer is not None:
@@ -159,6 +158,7 @@ class Executor(futures.Executor):
         self._max_workers = max_workers or DASK_CALLS_PER_SLOT * slots
         self._shutdown_lock = threading.RLock()
         self._is_shut_down = False
+        self._has_read_settings = False
         self._unread_maps: set[MapFeeder[Any]] = set()
 
     def __repr__(self) -> str:
@@ -322,7 +322,15 @@ class Executor(futures.Executor):
     def _enqueue(self, call: CapturedCall, future: Future[Any]) -> None:
         with self._shutdown_lock:
             self._check_usable()
+            self._read_library_settings()
             self._dispatcher.add(QueuedCall(call, future))
+
+    def _read_library_settings(self) -> None:
+        """Read what workers inherit, the first time. That is when a local pool would fork."""
+        submitter = self._dispatcher.submitter
+        if submitter.would_fork and not self._has_read_settings:
+            self._has_read_settings = True
+            submitter.library_settings = _settings.read_all()
 
 
 class MapFeeder(Generic[T]):

@@ -15,6 +15,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from ._errors import print_message
+from ._machine_local import (
+    SYNCHRONIZATION_REMEDY,
+    holds_shared_data,
+    is_writable_mapping,
+)
 from ._main_script import instructions_of, nested_code
 from ._module_state import RECORD_MODULES, attributes_of, digest_deeply
 from ._paths import is_user_code
@@ -38,6 +43,7 @@ class ForkSnapshot:
         self._namespace = namespace
         self._summaries = {name: summarize(it) for name, it in list(namespace.items())}
         self._checked_code: set[types.CodeType] = set()
+        self._reported_objects: set[int] = set()
         self._pyplot = sys.modules.get("matplotlib.pyplot")
         self._has_open_figure = bool(self._pyplot and self._pyplot.get_fignums())
 
@@ -66,7 +72,26 @@ class ForkSnapshot:
                 self._check_figure(code)
             if not has_fixed_seed():
                 self._check_sets(code, namespace)
-                pending += named_functions(code, namespace)
+            self._check_shared_memory(code, namespace)
+            values = named_values(code, namespace)
+            pending += [it for _, it in values if type(it) is types.FunctionType]
+
+    def _check_shared_memory(
+        self, code: types.CodeType, namespace: Mapping[str, Any]
+    ) -> None:
+        for name, value in named_values(code, namespace):
+            # A call that uses such a variable of the script fails, unless an initializer replaces it.
+            is_rejected = self._namespace.get(name) is value
+            is_shared = is_writable_mapping(value) or (
+                not is_rejected and holds_shared_data(value)
+            )
+            if is_shared and id(value) not in self._reported_objects:
+                self._reported_objects.add(id(value))
+                print_message(
+                    f"warning: workers are not forked, so each has its own `{name}`, and "
+                    f"your program does not see what `{code.co_name}` writes to it\n"
+                    f"hint: {SYNCHRONIZATION_REMEDY}"
+                )
 
     def _check_figure(self, code: types.CodeType) -> None:
         draws = any(self._namespace.get(it) is self._pyplot for it in code.co_names)
@@ -129,15 +154,16 @@ def scalar_or_type(value: Any) -> Any:
     return value if type(value) in SCALAR_TYPES else type(value)
 
 
-def named_functions(
+def named_values(
     code: types.CodeType, namespace: Mapping[str, Any]
-) -> list[types.FunctionType]:
-    """Return the functions that some code refers to as `name` or as `module.name`."""
-    names = {it for block in (code, *nested_code(code)) for it in block.co_names}
-    values = [namespace.get(it) for it in sorted(names)]
-    for module in [it for it in values if type(it) is types.ModuleType]:
-        values += map(vars(module).get, sorted(names))
-    return [it for it in values if type(it) is types.FunctionType]
+) -> list[tuple[str, Any]]:
+    """Return the values that some code refers to as `name` or as `module.name`, with that name."""
+    blocks = (code, *nested_code(code))
+    names = sorted({it for block in blocks for it in block.co_names})
+    values = [(it, namespace.get(it)) for it in names]
+    for module in [it for _, it in values if type(it) is types.ModuleType]:
+        values += [(it, vars(module).get(it)) for it in names]
+    return values
 
 
 def iterated_values(

@@ -121,7 +121,6 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         submitter.has_own_workers = False
         submitter.compares_modules = False
         submitter.would_fork = False
-        submitter.library_settings = {}
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:

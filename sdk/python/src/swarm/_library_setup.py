@@ -24,6 +24,7 @@ from ._module_state import imported_modules
 SETUP_FUNCTION = re.compile(
     r"(^|[._])(add|config|disable|enable|install|load|patch|register|seed|set|update|use)[^.]*$"
 )
+SETUP_CONTEXT = re.compile(r"(config|context|errstate|grad|mode|options?|settings?)$")
 # What workers inherit, and what does not affect their results.
 HARMLESS_PACKAGES = frozenset(
     {
@@ -97,6 +98,7 @@ def find_lost_setup(
     for _, module in imported_modules(own_modules):
         if vars(module) is not own_namespace:
             used.update(map(package_of, list(vars(module).values())))
+    draws = uses_global_generator(caller_code, worker_code, namespace, own_modules)
     yield from lost_registrations(caller_code, worker_code, namespace)
     libraries = used - HARMLESS_PACKAGES - own_modules - {""}
     for target in setup_targets(caller_code):
@@ -106,13 +108,15 @@ def find_lost_setup(
             (
                 package in libraries
                 or (package in used and UNCOPIED_SETTER.search(text))
-                or (package == "numpy" and is_used_seed(text, worker_code, namespace))
+                or (draws and is_numpy_seed(package, text))
             )
             and text not in repeated
             and not HARMLESS_SETTING.search(text)
         ):
             yield target
-    yield from lost_helper_calls(caller_code, worker_code, namespace, own_modules)
+    yield from lost_helper_calls(
+        caller_code, worker_code, namespace, own_modules, draws
+    )
 
 
 def lost_helper_calls(
@@ -120,11 +124,11 @@ def lost_helper_calls(
     worker_code: list[ast.AST],
     namespace: Mapping[str, Any],
     own_modules: frozenset[str],
+    draws: bool,
 ) -> Iterator[ast.expr]:
     """Yield the functions of the user's modules that set up a library, if only the caller runs them."""
     callees = [it.func for it in caller_code if isinstance(it, ast.Call)]
-    other_uses = {*caller_code}.difference(callees).union(worker_code)
-    shared = {id(resolve(it, namespace)) for it in other_uses}
+    shared = set(map(id, values_for_workers(caller_code, worker_code, namespace)))
     for callee in callees:
         function = resolve(callee, namespace)
         if (
@@ -137,11 +141,17 @@ def lost_helper_calls(
         helpers = with_called_helpers(function, own_modules)
         for package, target in set().union(*map(library_setup_in, helpers)):
             is_library = package not in {*HARMLESS_PACKAGES, *own_modules, ""}
-            is_seed = package == "numpy" and is_used_seed(
-                target, worker_code, namespace
-            )
-            if is_library or is_seed:
+            if is_library or (draws and is_numpy_seed(package, target)):
                 yield callee
+
+
+def values_for_workers(
+    caller_code: list[ast.AST], worker_code: list[ast.AST], namespace: Mapping[str, Any]
+) -> list[Any]:
+    """Return the global values that the workers' code uses, or that the caller may pass to them."""
+    callees = (it.func for it in caller_code if isinstance(it, ast.Call))
+    uses = {*caller_code}.difference(callees).union(worker_code)
+    return [resolve(it, namespace) for it in uses]
 
 
 def with_called_helpers(
@@ -204,20 +214,45 @@ def library_setup_in(function: types.FunctionType) -> set[tuple[str, str]]:
     }
 
 
-def is_used_seed(
-    target: str, worker_code: Iterable[ast.AST], namespace: Mapping[str, Any]
+def is_numpy_seed(package: str, target: str) -> bool:
+    return package == "numpy" and target.endswith(".seed")
+
+
+def uses_global_generator(
+    caller_code: list[ast.AST],
+    worker_code: list[ast.AST],
+    namespace: Mapping[str, Any],
+    own_modules: frozenset[str],
 ) -> bool:
-    """Return whether a function seeds a global generator from which workers draw."""
-    module, _, name = target.rpartition(".")
-    return name == "seed" and any(
-        draws_from(module, it, namespace) for it in worker_code
-    )
+    """Return whether workers may draw from NumPy's global generator, also in the user's modules."""
+    if "numpy.random" not in sys.modules:
+        return False
+    if any(is_draw(it, namespace) for it in worker_code):
+        return True
+    entry_points = {
+        it
+        for it in values_for_workers(caller_code, worker_code, namespace)
+        if type(it) is types.FunctionType and package_of(it) in own_modules
+    }
+    helpers = (with_called_helpers(it, own_modules) for it in entry_points)
+    for function in set().union(*helpers):
+        tree = parse(function)
+        variables = with_local_imports(tree, function.__globals__)
+        nodes = list(ast.walk(tree))
+        is_seeded = any(
+            ast.unparse(it).endswith(".seed") for it in setup_targets(nodes)
+        )
+        if not is_seeded and any(is_draw(it, variables) for it in nodes):
+            return True
+    return False
 
 
-def draws_from(module: str, node: ast.AST, namespace: Mapping[str, Any]) -> bool:
-    """Return whether some code uses NumPy's global generator, which it knows as `module`."""
+def is_draw(node: ast.AST, namespace: Mapping[str, Any]) -> bool:
+    """Return whether an expression uses NumPy's global generator, whose module must be loaded."""
     match node:
-        case ast.Attribute(value=owner, attr=name) if ast.unparse(owner) == module:
+        case ast.Attribute(value=owner, attr=name) if (
+            resolve(owner, namespace) is sys.modules["numpy.random"]
+        ):
             return name.islower() and name != "default_rng"
         case ast.Call(func=function, keywords=keywords):
             is_seeded = any(it.arg == "random_state" for it in keywords)
@@ -326,11 +361,14 @@ def with_called_functions(
 
 
 def setup_targets(nodes: Iterable[ast.AST]) -> Iterator[ast.expr]:
-    """Yield the attributes that are assigned, and the setters whose results are discarded."""
+    """Yield the attributes that are assigned, the setters whose results are discarded, and scoped settings."""
     for node in nodes:
         match node:
             case ast.Expr(value=ast.Call(func=function)):
                 if SETUP_FUNCTION.search(ast.unparse(function)):
+                    yield function
+            case ast.withitem(context_expr=ast.Call(func=function)):
+                if SETUP_CONTEXT.search(ast.unparse(function)):
                     yield function
             case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
                 yield node

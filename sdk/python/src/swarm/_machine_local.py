@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import sys
 from typing import Any
 
@@ -87,6 +88,19 @@ def machine_local_origin(value: Any) -> tuple[str, str] | None:
     if ("_ctypes", "_CData") in bases and "_wrapper" in getattr(value, "__dict__", ()):
         return "multiprocessing.sharedctypes", SYNCHRONIZATION_REMEDY
     return None
+
+
+def holds_shared_data(value: Any) -> bool:
+    """Return whether an object exists to pass data between local processes, unlike a lock."""
+    bases = {it.__name__ for it in type(value).__mro__}
+    return "SemLock" not in bases and machine_local_origin(value) is not None
+
+
+def is_writable_mapping(value: Any) -> bool:
+    if type(value) is not mmap.mmap or value.closed:
+        return False
+    with memoryview(value) as view:
+        return not view.readonly
 
 
 def is_writable_memmap(array: Any) -> bool:

@@ -49,6 +49,7 @@ class MainScript:
         modules: The top-level modules that its import may need.
         paths: The strings of that code which may name files.
         constant_names: The variables that the import assigns, and nothing else does.
+        reassigned_names: Its other variables.
         guarded_names: The names that the guarded block uses, such as `main`.
         fingerprint: Changes with the code that the import may run, but not with line numbers.
     """
@@ -58,6 +59,7 @@ class MainScript:
     modules: frozenset[str]
     paths: _paths.CallPaths
     constant_names: frozenset[str]
+    reassigned_names: frozenset[str]
     guarded_names: frozenset[str]
     fingerprint: list[tuple[str, Any]]
 
@@ -143,6 +145,7 @@ def analyze(main: types.ModuleType, code: types.CodeType) -> MainScript | None:
         modules=frozenset(modules),
         paths=_paths.in_pickled([path, *strings]),
         constant_names=frozenset(assigned - reassigned),
+        reassigned_names=frozenset(assigned & reassigned),
         guarded_names=frozenset(
             it.argval for it in guarded if it.opname == "LOAD_NAME"
         ),

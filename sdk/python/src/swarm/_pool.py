@@ -111,6 +111,7 @@ class Pool:
         )
         # A local pool starts its workers now, in this directory and with these variables.
         _ = self._executor._capturer.inherited, self._executor._capturer.fork
+        self._executor._read_library_settings()
         slots = self._executor._dispatcher.submitter.count_slots()
         # Programs read this attribute.
         self._processes = processes or slots

@@ -217,6 +217,10 @@ class ScriptVariables:
             for name in sorted(self.script.constant_names - self.script.guarded_names):
                 if callable(value := self.script.namespace.get(name)):
                     self.add_those_of(value)
+            # The name may come from data, and the worker's import has an outdated value for it.
+            for name in sorted(self.script.reassigned_names):
+                if is_option(self.script.namespace.get(name)):
+                    self.add(_wire.VariableKey(None, name))
 
     def _add_shared_values(self, function: types.FunctionType) -> None:
         """Keep the two names in `def f(config=CONFIG)` or `@use(CONFIG)` bound to one object."""
