@@ -2182,6 +2182,14 @@ class TestLaterRuns:
         assert machine.read("a") == "1"
 
     @pytest.mark.full
+    @pytest.mark.parametrize("name", [" ..", "@..", "=..", "-I..", "-I"])
+    def test_name_does_not_begin_a_typed_path(self, machine, name):
+        machine.write({"../results": "canary", f"{name}/other": ""})
+
+        run = machine.succeed("ls | swarm run --dry-run wc {}/results")
+        assert f"{HOME}/results" not in run.stderr, str(run)
+
+    @pytest.mark.full
     def test_new_repository_lifts_no_pattern(self, machine):
         plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
         machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})

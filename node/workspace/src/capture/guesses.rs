@@ -100,7 +100,10 @@ impl WorkspacePlanner<'_> {
     /// The items that are existing paths, but also look like lists of paths.
     pub(super) fn ambiguous_items<'a>(&self, items: &'a [OsString]) -> Vec<&'a [u8]> {
         let items = items.iter().map(|item| item.as_bytes());
-        let has_parts = |item: &&[u8]| guesses_in(item).next().is_some();
+        // Even ` ..` has a part that is a path once the line has added to it.
+        let has_parts = |item: &&[u8]| {
+            item.iter().any(|it| TOKEN_DELIMITERS.contains(it)) || option_value(item).is_some()
+        };
         items
             .filter(has_parts)
             .filter(|item| self.may_be_file_name(item))
