@@ -389,10 +389,12 @@ impl ResultPolicy<'_> {
     }
 
     fn removes_file_being_written(&mut self, accepted: &AcceptedChange<'_>) -> bool {
-        accepted.change.kind == FileChangeKind::Remove
-            && accepted
-                .baseline
-                .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
+        matches!(
+            accepted.change.kind,
+            FileChangeKind::Remove | FileChangeKind::CreateDirectory
+        ) && accepted
+            .baseline
+            .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
             && (!self.new_name_counts.contains_key(&accepted.change.path)
                 || has_open_companion(&accepted.target))
             && is_open_for_writing(self.tree, &accepted.target)
