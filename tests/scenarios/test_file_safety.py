@@ -2190,6 +2190,47 @@ class TestLaterRuns:
         assert f"{HOME}/results" not in run.stderr, str(run)
 
     @pytest.mark.full
+    def test_downloaded_link_is_known_after_a_move_into_the_project(self, machine):
+        machine.write(
+            {"../diary": "canary", "plant": "mkdir out; ln -s ../diary out/z"}
+        )
+        job = machine.detach("--once sh plant")
+        machine.succeed(f"swarm wait {job}; swarm get {job} got; mv got/out/z .")
+
+        assert_failed(machine.run("swarm run cat ::: z"), "/diary`, which")
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("setup", ["true", "mkdir -p got/t; touch got/t/old"])
+    def test_download_may_become_executable_later(self, machine, setup):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "cat /in/a > tool"]\ninputs.a = { file = "a.txt" }\n'
+        machine.write({"../own.sh": "#!/bin/sh\necho canary\n", "job.toml": job})
+        machine.write({"a.txt": f"#!/bin/sh\n. {HOME}/own.sh\n"})
+        machine.succeed(
+            f"{setup}; swarm submit job.toml --get got; chmod +x got/t/tool"
+        )
+
+        run = machine.run("swarm run --once got/t/tool")
+        assert_failed(run, "a task may have written its name")
+
+    @pytest.mark.full
+    def test_download_adds_no_hook_to_an_existing_repository(self, machine):
+        plant = "mkdir -p .git/hooks; echo exit > .git/hooks/pre-commit"
+        job = f'name = "j"\n[task.t]\ncommand = ["sh", "-c", "{plant}"]\n'
+        machine.write({"job.toml": job, "t/.git/HEAD": ""})
+
+        machine.succeed("swarm submit job.toml --get new; ls new/t/.git/hooks/*")
+        assert_failed(machine.run("swarm get @last ."), "existing repository")
+        assert not machine.path("t/.git/hooks/pre-commit").exists()
+
+    @pytest.mark.full
+    def test_open_file_is_not_replaced_by_a_directory(self, machine):
+        machine.write({"log": "old\n", "step": "rm log; mkdir log"})
+
+        run = machine.run("exec 7>> log; swarm run --once sh step 7>&-")
+        assert_failed(run, "open for writing")
+        assert machine.read("log") == "old\n"
+
+    @pytest.mark.full
     def test_new_repository_lifts_no_pattern(self, machine):
         plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
         machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})

@@ -25,7 +25,7 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, STAGING_PREFIX, has_shell_extension, is_ignore_file,
+    FileSelector, GuardedFile, STAGING_PREFIX, guarded_file, has_shell_extension, is_ignore_file,
 };
 use swarm_workspace::state::create_state_directory;
 
@@ -46,6 +46,8 @@ pub(crate) struct DownloadDir {
     path: PathBuf,
     /// The directories that hold nothing but this process's downloads.
     new_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
+    /// Those of them that are recorded as a whole, for later jobs.
+    recorded_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
 }
 
 impl DownloadDir {
@@ -67,6 +69,7 @@ impl DownloadDir {
             let new_directories = HashSet::from_iter(is_empty.then(|| root.clone()));
             Ok(Self {
                 new_directories: Arc::new(Mutex::new(new_directories)),
+                recorded_directories: Arc::default(),
                 tree,
                 root,
                 path: path.into(),
@@ -156,6 +159,7 @@ impl DownloadTarget {
                 ));
             }
             self.refuse_installation_marker(&path)?;
+            self.refuse_git_hook(&path)?;
             self.create_parents(&mut tree, &partial)?;
             self.refuse_symlink(&mut tree, &partial)?;
             tree.open_or_create(&partial)
@@ -230,10 +234,22 @@ impl DownloadTarget {
         })
     }
 
+    /// Records once that tasks have written everything in a directory. Each record costs a sync.
+    fn record_directory(&self, directory: WorkspacePath) -> io::Result<()> {
+        let mut recorded = self.directory.recorded_directories.lock();
+        if !recorded.contains(&directory) {
+            let mut selector = FileSelector::for_ignore_files(&self.directory.root);
+            selector.note_delivered_file(&create_state_directory()?, &directory, true)?;
+            selector.sync_records()?;
+            recorded.insert(directory);
+        }
+        Ok(())
+    }
+
     /// Keeps a change to git's rules or to a link from exposing the files that were private through it, and
     /// records that an environment or a script is not the user's own.
     fn record_for_later_jobs(&self, path: &WorkspacePath, is_executable: bool) -> io::Result<()> {
-        let is_new = |it: WorkspacePath| self.directory.new_directories.lock().contains(&it);
+        let is_new = |it: &WorkspacePath| self.directory.new_directories.lock().contains(it);
         let environment = path
             .ancestors()
             .take(2)
@@ -241,9 +257,16 @@ impl DownloadTarget {
             .or_else(|| environment_extended_by(path));
         let is_software =
             environment.is_some() || is_executable || has_shell_extension(as_std_path(path));
-        if !is_software && path.parent().is_some_and(is_new) {
-            return Ok(());
+        // The user may make such a file executable.
+        let lacks_extension = as_std_path(path).extension().is_none();
+        let new_directory = path.ancestors().skip(1).take_while(is_new).last();
+        if let Some(directory) = new_directory.filter(|_| !is_software) {
+            return match lacks_extension {
+                true => self.record_directory(directory),
+                false => Ok(()),
+            };
         }
+        let is_software = is_software || lacks_extension;
         let mut selector = FileSelector::for_ignore_files(&self.directory.root);
         let replaced = as_std_path(path).symlink_metadata();
         let replaces_link =
@@ -343,6 +366,21 @@ impl DownloadTarget {
                 "later jobs would take the existing files in `{directory}` for installed software, and ship them"
             ))),
             None => Ok(()),
+        }
+    }
+
+    /// Fails if git would run a file as a hook of a repository that this download has not created.
+    fn refuse_git_hook(&self, path: &WorkspacePath) -> io::Result<()> {
+        match guarded_file(path) {
+            Some((GuardedFile::GitHook, repository))
+                if as_std_path(&repository).exists()
+                    && !self.directory.new_directories.lock().contains(&repository) =>
+            {
+                Err(io::Error::other(format!(
+                    "git would run it as a hook of the existing repository `{repository}`"
+                )))
+            }
+            _ => Ok(()),
         }
     }
 

@@ -60,6 +60,16 @@ impl DeliveredLinks {
         }
     }
 
+    /// Also records the links for another project, into which the user may move them.
+    pub fn with_project(mut self, state_directory: &Path, project: &WorkspacePath) -> Self {
+        for record in Self::new(state_directory, project).records {
+            if self.records.iter().all(|it| it.path != record.path) {
+                self.records.push(record);
+            }
+        }
+        self
+    }
+
     /// Records links. Call it before creating them.
     ///
     /// # Errors

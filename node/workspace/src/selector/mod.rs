@@ -373,7 +373,10 @@ impl FileSelector {
         let has_other_name = local.metadata().is_ok_and(|it| it.nlink() > 1);
         // A conflict copy has a task's content, whose record names the original.
         let is_in_conflict_copy = script.ancestors().any(|it| original_of_copy(&it).is_some());
-        self.delivered_scripts.contains(script)
+        // A download records its new directories as a whole.
+        script
+            .ancestors()
+            .any(|it| self.delivered_scripts.contains(&it))
             || is_in_conflict_copy
             || ((!is_recordable || has_other_name) && self.is_in_project(script))
     }

@@ -244,7 +244,8 @@ impl ChangeApplier {
                 .submitted_at
                 .map(|time| NodeClockCheck::new(&manifest, time)),
             policy_context: PolicyContext::new(&manifest, &trash_root),
-            delivered_links: DeliveredLinks::new(state_directory, &delivery.directory),
+            delivered_links: DeliveredLinks::new(state_directory, &delivery.directory)
+                .with_project(state_directory, &manifest.working_directory),
             selector: FileSelector::for_ignore_files(&delivery.directory),
             workspace_selector: FileSelector::for_ignore_files(&manifest.working_directory),
             manifest,
