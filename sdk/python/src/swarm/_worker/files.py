@@ -52,7 +52,7 @@ class WorkspaceObserver:
     def _check_command(self, event: str, args: tuple[Any, ...]) -> None:
         """Fail before a shell would take a withheld variable for an empty one."""
         if event in PROCESS_EVENTS:
-            for name in unset_shell_variables(event, args, self._working_directory):
+            for name in unset_shell_variables(event, args):
                 if name in self._environment.withheld:
                     self._environment.refuse(name)
 
