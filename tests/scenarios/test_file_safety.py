@@ -2231,6 +2231,14 @@ class TestLaterRuns:
         assert machine.read("log") == "old\n"
 
     @pytest.mark.full
+    @pytest.mark.parametrize("name", ["a .. b", "a;cat .env", "{..,a}"])
+    def test_match_of_a_wildcard_is_not_parsed(self, machine, name):
+        machine.write({name: "1\n"})
+
+        assert_failed(machine.run("swarm run --once cat *"), "name of a file", "`-q`")
+        assert machine.succeed("swarm run -q --once cat *").stdout == "1\n"
+
+    @pytest.mark.full
     def test_new_repository_lifts_no_pattern(self, machine):
         plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
         machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})

@@ -38,7 +38,7 @@ pub struct ParallelArgs {
     pub dry_run: bool,
     /// Quote the words of the command, so that the shell does not interpret them
     #[arg(short = 'q', long = "quote", help_heading = RUNNING)]
-    pub(crate) quotes_words: bool,
+    pub quotes_words: bool,
 
     /// Read items from a file, or from standard input with -
     #[arg(short = 'a', long = "arg-file", alias = "argfile", value_name = "FILE", help_heading = ITEMS)]

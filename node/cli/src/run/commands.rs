@@ -27,7 +27,9 @@ use swarm_workspace::capture::{
 use tempfile::TempDir;
 
 use super::calling_shell::dialect_warnings;
-use super::private_items::{reject_private_items, reject_separator_files};
+use super::private_items::{
+    reject_parsed_file_names, reject_private_items, reject_separator_files,
+};
 use super::program::{ITEMS_SEPARATOR, with_interpreter};
 use super::software::SubmitterShell;
 use super::target::RunTarget;
@@ -67,6 +69,9 @@ impl CommandList {
             .map_err(|error| library_error(ErrorCode::Usage, &error, error.hint()))?;
         let words = with_interpreter(args, shell)?;
         reject_separator_files(&words, shell)?;
+        if !args.parallel.quotes_words {
+            reject_parsed_file_names(&words, shell)?;
+        }
         let input_files = swarm_parallel::input_files(&args.parallel, &words);
         let input_files = input_files.map_err(expand_error)?;
         for path in input_files.iter().chain(&args.stdin) {

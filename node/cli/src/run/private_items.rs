@@ -12,6 +12,9 @@ use swarm_parallel::{ExpandedCommand, is_separator};
 use super::software::SubmitterShell;
 use super::url_items::UrlItems;
 
+/// The characters that end a word, quote, or start an expansion other than a wildcard.
+const SHELL_METACHARACTERS: &[u8] = b" \t\n;&|<>()$`'\"\\";
+
 /// Fails if an input source has both a private path and a URL. If commands have groups of items, positions do not tell the sources apart, so all
 /// items count as one source.
 pub(super) fn reject_private_items(
@@ -58,17 +61,10 @@ pub(super) fn reject_separator_files(
     words: &[OsString],
     shell: &SubmitterShell,
 ) -> Result<(), ApiError> {
-    let is_file = |word: &OsString| {
-        shell
-            .working_directory
-            .join(word)
-            .symlink_metadata()
-            .is_ok()
-    };
     let mut separators = words
         .iter()
         .filter(|it| is_separator(it.as_encoded_bytes()));
-    match separators.find(|it| is_file(it)) {
+    match separators.find(|it| is_file_name(it, shell)) {
         None => Ok(()),
         Some(word) => {
             let word = word.display();
@@ -77,6 +73,37 @@ pub(super) fn reject_separator_files(
             Err(ApiError::new(ErrorCode::Usage, message).hint("rename or remove that file"))
         }
     }
+}
+
+/// Fails if a word of the command names a file, but would be parsed as shell code. It has probably come
+/// from a wildcard, and whoever chose that name would choose the paths that are sent.
+pub(super) fn reject_parsed_file_names(
+    words: &[OsString],
+    shell: &SubmitterShell,
+) -> Result<(), ApiError> {
+    let mut command = words
+        .iter()
+        .take_while(|it| !is_separator(it.as_encoded_bytes()));
+    match command.find(|it| has_shell_syntax(it.as_encoded_bytes()) && is_file_name(it, shell)) {
+        None => Ok(()),
+        Some(word) => {
+            let word = word.display();
+            let message =
+                format!("`{word}` is the name of a file, but bash would parse it as code");
+            Err(ApiError::new(ErrorCode::Usage, message)
+                .hint("pass `-q` to quote each word, or put the files after `:::`"))
+        }
+    }
+}
+
+fn has_shell_syntax(word: &[u8]) -> bool {
+    let has_brace_expansion = word.contains(&b'{') && word.contains(&b',');
+    has_brace_expansion || word.iter().any(|it| SHELL_METACHARACTERS.contains(it))
+}
+
+fn is_file_name(word: &OsString, shell: &SubmitterShell) -> bool {
+    let path = shell.working_directory.join(word);
+    path.symlink_metadata().is_ok()
 }
 
 /// Whether a path exists, and is hidden or not strictly inside the working directory.
