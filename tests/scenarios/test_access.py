@@ -996,6 +996,21 @@ for name in os.listdir("d"):
 
 
 class TestWithheldVariables:
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "setting, is_reported",
+        [
+            ("salt = DEV_TOKEN", True),
+            ('{"salt": "DEV_TOKEN"}', True),
+            ("DEV_TOKEN=1", False),
+        ],
+    )
+    def test_name_in_a_setting_gets_a_warning(self, machine, setting, is_reported):
+        machine.write({"settings": setting, "step": "cat settings > out"})
+
+        run = machine.succeed("DEV_TOKEN=x swarm run --once sh step")
+        assert ("mentions `DEV_TOKEN`" in run.stderr) == is_reported
+
     @pytest.mark.parametrize(
         "code",
         [

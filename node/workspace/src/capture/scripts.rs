@@ -275,14 +275,21 @@ impl WorkspacePlanner<'_> {
 }
 
 /// The names that a template, a Makefile or a query may take from the environment, as in `${NAME}`,
-/// `@NAME@`, `{{ NAME }}` and `env.NAME`.
+/// `@NAME@`, `{{ NAME }}` and `env.NAME`, or that a setting such as `key_variable = API_KEY` has as its value.
 pub fn template_names(text: &str) -> impl Iterator<Item = &str> {
     const PREFIXES: [&str; 11] = [
         "$", "${", "$(", "@", "%", "%(", "{{", "{{ ", "env.", "ENV.", "env:",
     ];
-    let ends_name = |it: char| !it.is_ascii_alphanumeric() && it != '_';
+    fn first_word(text: &str) -> Option<&str> {
+        text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_')
+            .next()
+    }
     let remainders = PREFIXES.iter().flat_map(|it| text.split(it).skip(1));
-    remainders.filter_map(move |it| it.split(ends_name).next())
+    let values = text.split(['=', ':']).skip(1);
+    let values = values
+        .filter_map(|it| first_word(it.trim_start_matches([' ', '"', '\''])))
+        .filter(|it| it.contains('_') && !it.contains(|it: char| it.is_ascii_lowercase()));
+    remainders.filter_map(first_word).chain(values)
 }
 
 /// The first expression in a script that may read file metadata which is not sent, such as `st_ctime`.
