@@ -251,10 +251,13 @@ def imports_of_scripts(strings: frozenset[str]) -> set[str]:
     if "-m" in words:
         stems = [word.replace(".", "/") for word in words]
         words += [stem + suffix for stem in stems for suffix in (".py", "/__main__.py")]
-    for word in words:
-        if word.endswith(".py") and os.path.isfile(word):
+    # A path may be built from its components, as in `HERE / "tools" / "check.py"`.
+    scripts = [it for it in words if it.endswith(".py")]
+    directories = ["", *filter(os.path.isdir, strings if scripts else ())]
+    for path in (Path(it, name) for it in directories for name in scripts):
+        if os.path.isfile(path):
             with contextlib.suppress(OSError):
-                modules |= _packages.source_imports(Path(word).absolute())
+                modules |= _packages.source_imports(path.absolute())
     return modules
 
 

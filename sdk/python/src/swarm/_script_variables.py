@@ -26,7 +26,13 @@ from cloudpickle import cloudpickle as cloudpickle_internals
 from . import _packages, _wire
 from ._fork_snapshot import ForkSnapshot
 from ._machine_local import MachineLocalStateError, reject_shared_object
-from ._main_script import MainScript, needs_of_function, nested_code, uses_reflection
+from ._main_script import (
+    MainScript,
+    imports_of_scripts,
+    needs_of_function,
+    nested_code,
+    uses_reflection,
+)
 from ._module_state import (
     digest_deeply,
     imported_modules,
@@ -196,6 +202,7 @@ class ScriptVariables:
             for name in cloudpickle_internals._extract_code_globals(function.__code__):
                 self.add(_wire.VariableKey(None, name))
             self._add_those_found_by_name(function.__code__, needs.strings)
+            self._add_imports_of_child(function.__code__)
         if is_defined_by_import(self.script, function):
             self._add_shared_values(function)
             self._add_arguments_of_decorator(function)
@@ -221,6 +228,13 @@ class ScriptVariables:
             for name in sorted(self.script.reassigned_names):
                 if is_option(self.script.namespace.get(name)):
                     self.add(_wire.VariableKey(None, name))
+
+    def _add_imports_of_child(self, code: types.CodeType) -> None:
+        """Add the imports of a script whose path is in a variable, if some code starts Python."""
+        if "executable" in code.co_names:
+            values = map(self.script.namespace.get, code.co_names)
+            paths = (it for it in values if type(it) in (str, pathlib.PosixPath))
+            self.modules |= imports_of_scripts(frozenset(map(str, paths)))
 
     def _add_shared_values(self, function: types.FunctionType) -> None:
         """Keep the two names in `def f(config=CONFIG)` or `@use(CONFIG)` bound to one object."""
