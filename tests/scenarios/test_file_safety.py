@@ -2239,6 +2239,31 @@ class TestLaterRuns:
         assert machine.succeed("swarm run -q --once cat *").stdout == "1\n"
 
     @pytest.mark.full
+    @pytest.mark.parametrize("text", ["", "!*"])
+    def test_patterns_are_not_changed_through_a_link(self, machine, text):
+        machine.write({".gitignore": "state\n", "step": f"echo '{text}' > rules"})
+        machine.succeed("ln .gitignore rules; swarm run --once sh step; touch state")
+
+        assert "state" not in machine.succeed("swarm run --dry-run wc ::: step").stderr
+
+    @pytest.mark.full
+    def test_downloaded_negation_lifts_no_pattern(self, machine):
+        job = """name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo '!*' > .gitignore"]\n"""
+        machine.write({".gitignore": "state\n", "job.toml": job})
+        machine.succeed("swarm submit job.toml --get out; touch out/t/state out/t/a")
+
+        listing = machine.succeed("swarm run --dry-run wc ::: job.toml").stderr
+        assert "t/a" in listing and "t/state" not in listing
+
+    @pytest.mark.full
+    def test_link_to_a_named_directory_leads_no_further(self, machine):
+        machine.write({"../diary": "canary", "../data/a": "1", "step": "ln -s $1 in"})
+        machine.succeed("ln -s ../diary ../data/b; swarm run sh step ::: ../data")
+
+        assert machine.succeed("swarm run cat ::: in/a").stdout == "1"
+        assert_failed(machine.run("swarm run cat ::: in/*"), "/diary`, which")
+
+    @pytest.mark.full
     def test_new_repository_lifts_no_pattern(self, machine):
         plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
         machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})

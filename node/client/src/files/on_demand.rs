@@ -15,8 +15,8 @@ use std::path::{Component, Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, SYMLINKS_MAX, has_directory_marker,
-    is_reserved_name, is_version_control_name,
+    DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, GIT_PATTERN_FILES, SYMLINKS_MAX,
+    has_directory_marker, is_reserved_name, is_version_control_name,
 };
 use walkdir::WalkDir;
 
@@ -208,6 +208,26 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Notes that a task's change is about to create, change or remove a file, in case it has rules.
     pub(super) fn before_change(&mut self, path: &WorkspacePath) {
+        self.before_changing_patterns(path);
+        // A link may give a directory's pattern file another name.
+        let identity = |path: &WorkspacePath| {
+            let file = as_std_path(path).metadata().ok()?;
+            Some((file.dev(), file.ino()))
+        };
+        for directory in self.selector.directories_with_git_rules_in(path) {
+            for name in GIT_PATTERN_FILES {
+                if let Ok(file) = to_workspace_path(&as_std_path(&directory).join(name))
+                    && file != *path
+                    && identity(&file).is_some_and(|it| Some(it) == identity(path))
+                {
+                    self.before_changing_patterns(&file);
+                }
+            }
+        }
+        self.keep_ruled_entries(path);
+    }
+
+    fn before_changing_patterns(&mut self, path: &WorkspacePath) {
         if let Err(error) = FileSelector::keep_patterns(self.state_directory, path) {
             self.error = Some(error);
         }
@@ -218,7 +238,6 @@ impl<'a> OnDemandKeeper<'a> {
         {
             self.before_writing(path, false);
         }
-        self.keep_ruled_entries(path);
     }
 
     /// Keeps the existing entries that are private only because of what is at `path`.

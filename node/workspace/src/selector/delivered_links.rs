@@ -164,7 +164,7 @@ impl DivertedLinkFinder {
         links: &[(WorkspacePath, WorkspacePath)],
         target: &WorkspacePath,
     ) -> bool {
-        directory.starts_with(&self.working_directory)
+        !target.starts_with(directory)
             && !target.starts_with(&self.working_directory)
             && links
                 .iter()

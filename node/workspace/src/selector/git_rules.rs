@@ -20,7 +20,7 @@ use super::path_records::PathRecords;
 use super::{DELIVERED_SCRIPTS_DIRECTORY, git_syntax, identities_behind, local_path};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
-pub(super) const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
+pub const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
 
 static USER_PATTERNS: LazyLock<ConfiguredPatterns> = LazyLock::new(ConfiguredPatterns::of_user);
 /// The files of [`USER_PATTERNS`], as written and by their real locations.
@@ -166,9 +166,11 @@ impl GitIgnoreRules {
                 }
                 let [exclude_file, _] = PATTERN_FILES.map(|it| local_path(directory).join(it));
                 let excluded = read_patterns(&[exclude_file], directory, &self.project, spelling);
-                let is_delivered = directory
-                    .join(b".gitignore")
-                    .is_ok_and(|it| self.delivered_files.contains(&it));
+                // A download records its new directories as a whole.
+                let is_delivered = directory.join(b".gitignore").is_ok_and(|file| {
+                    file.ancestors()
+                        .any(|it| self.delivered_files.contains(&it))
+                });
                 // A task can create a repository, and no negation in its exclude file is for outer patterns.
                 if is_delivered || excluded.num_whitelists() > 0 {
                     patterns.former.push(excluded);

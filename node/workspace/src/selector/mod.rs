@@ -37,6 +37,7 @@ pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, Deliver
 pub use self::former_patterns::FORMER_PATTERNS_DIRECTORY;
 use self::former_patterns::FormerPatterns;
 use self::git_rules::GitIgnoreRules;
+pub use self::git_rules::PATTERN_FILES as GIT_PATTERN_FILES;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, ORIGINAL_SUFFIX,
     RECOVERY_DIRECTORY_PREFIX, is_credential, is_deleted_file_name, original_name,

@@ -173,7 +173,7 @@ def initial_dask_settings(config: Any, _default_count: int) -> Values:
 
 def flatten_settings(table: Mapping[str, Any], prefix: str = "") -> Values:
     """Return the plain values in nested dictionaries, by dotted names."""
-    values = {}
+    values: Values = {}
     for name, value in list(table.items()):
         if type(value) is dict:
             values |= flatten_settings(value, f"{prefix}{name}.")
