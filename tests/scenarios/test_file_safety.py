@@ -2264,6 +2264,17 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run cat ::: in/*"), "/diary`, which")
 
     @pytest.mark.full
+    @pytest.mark.parametrize("name", ["swarm-state-1000", "swarm-trash-ab"])
+    def test_task_cannot_forge_the_records_of_an_undo(self, machine, name):
+        plant = f"mkdir {name}; echo > {name}/undo.log"
+        job = f'name = "j"\n[task.t]\ncommand = ["sh", "-c", "{plant}"]\n'
+        machine.write({"job.toml": job, "plant": plant})
+
+        assert_failed(machine.run("swarm run --once sh plant"), "its trash")
+        assert_failed(machine.run("swarm submit job.toml --get out"), "its trash")
+        assert machine.succeed("find . -name undo.log").stdout == ""
+
+    @pytest.mark.full
     def test_new_repository_lifts_no_pattern(self, machine):
         plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
         machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})

@@ -7,6 +7,9 @@ use std::{fs, io};
 
 use etcetera::BaseStrategy as _;
 
+/// What precedes the user's id in the name of a state directory among temporary files.
+const FALLBACK_PREFIX: &str = "swarm-state-";
+
 /// The state directory according to `XDG_STATE_HOME`, or `None` for a user without a home directory.
 /// It need not exist.
 fn preferred_state_directory() -> Option<PathBuf> {
@@ -22,7 +25,15 @@ pub fn fallback_state_directory() -> PathBuf {
 
 fn state_directory_in(shared_directory: &Path) -> PathBuf {
     let user = rustix::process::geteuid().as_raw();
-    shared_directory.join(format!("swarm-state-{user}"))
+    shared_directory.join(format!("{FALLBACK_PREFIX}{user}"))
+}
+
+/// Whether a directory with this name would be trusted for its records if `TMPDIR` led to it.
+pub fn is_state_directory_name(name: &[u8]) -> bool {
+    // The file system may ignore case.
+    name.to_ascii_lowercase()
+        .strip_prefix(FALLBACK_PREFIX.as_bytes())
+        .is_some_and(|user| !user.is_empty() && user.iter().all(u8::is_ascii_digit))
 }
 
 /// The state directories that outlast a restart and do not depend on `TMPDIR`, which may belong to one

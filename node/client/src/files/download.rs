@@ -26,8 +26,9 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
     FileSelector, GuardedFile, STAGING_PREFIX, guarded_file, has_shell_extension, is_ignore_file,
+    is_reserved_name,
 };
-use swarm_workspace::state::create_state_directory;
+use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
 use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
@@ -156,6 +157,12 @@ impl DownloadTarget {
             if self.relative_path.iter().any(|name| name == "~") {
                 return Err(io::Error::other(
                     "a later job would take the name `~` for your home directory",
+                ));
+            }
+            let mut names = self.relative_path.iter().map(|it| it.as_encoded_bytes());
+            if names.any(|it| is_reserved_name(it) || is_state_directory_name(it)) {
+                return Err(io::Error::other(
+                    "swarm uses that name for its trash or its records",
                 ));
             }
             self.refuse_installation_marker(&path)?;

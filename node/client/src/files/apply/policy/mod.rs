@@ -21,6 +21,7 @@ use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
     is_ignore_file, is_node_data_directory, is_reserved_name, links_on_the_way,
 };
+use swarm_workspace::state::is_state_directory_name;
 
 use super::overwrite::{has_open_companion, has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
@@ -291,7 +292,9 @@ impl ResultPolicy<'_> {
         };
         // Removing a directory removes the temporary files that a task has seen in it.
         let has_reserved_name = accepted.change.kind != FileChangeKind::Remove
-            && target.components().any(is_reserved_name);
+            && target
+                .components()
+                .any(|it| is_reserved_name(it) || is_state_directory_name(it));
         let links_to_node_data = matches!(&accepted.change.kind, FileChangeKind::Link { source } if self.is_in_data_directory(source));
         if has_reserved_name
             || links_to_node_data
