@@ -266,6 +266,14 @@ class TestUndo:
             assert machine.succeed(f"cat {named[1]} report").stdout == "old\nnew\n"
 
     @pytest.mark.full
+    def test_first_id_undoes_a_continuation(self, machine):
+        machine.write({".conf": "new", "a": "old", "step": "cat .con? > a"})
+        job = machine.succeed("swarm run --detach --once sh step").stdout.strip()
+
+        assert machine.succeed(f"swarm attach {job}; cat a").stdout == "new"
+        assert machine.succeed(f"swarm undo {job} && cat a").stdout == "old"
+
+    @pytest.mark.full
     def test_job_log_that_a_killed_client_has_replaced_is_kept(self, machine):
         machine.succeed("swarm run --joblog log true ::: 1 2")
         before = machine.read("log")

@@ -100,6 +100,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiEr
             client: node.client(),
             id: &submitted.id,
             full_id: &submitted.job,
+            first_id: None,
             is_acknowledged: submitted.acknowledged,
             are_inputs_released: false,
             submitted_at,

@@ -19,6 +19,7 @@ use swarm_api::display::{pluralize, sanitize};
 use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskEndState};
 use swarm_api::{ApiError, ErrorCode, Remedy};
 use swarm_protocol::Hash;
+use swarm_protocol::workspace::CONTINUES_LABEL;
 use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask, WorkspaceViolation,
@@ -205,6 +206,7 @@ impl TaskChangeWriter {
         let job = DeliveredJob {
             id: detail.item.id.clone(),
             full_id: detail.item.job.clone(),
+            first_id: detail.item.labels.get(CONTINUES_LABEL).cloned(),
         };
         let trash = match workspace {
             JobWorkspace::Commands(..) => None,

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use swarm_api::view::{JobDetail, WorkspaceBlobHashes, parse_hash};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::codec;
+use swarm_protocol::workspace::CONTINUES_LABEL;
 use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest, WorkspacePath};
 use tokio::sync::mpsc;
 
@@ -59,6 +60,7 @@ pub async fn attach_to_commands(
         client,
         id,
         full_id: &detail.item.job,
+        first_id: detail.item.labels.get(CONTINUES_LABEL).map(String::as_str),
         // Whether the submitter must stay on is its own client's concern.
         is_acknowledged: true,
         are_inputs_released: data.inputs_released,

@@ -109,6 +109,8 @@ pub struct DeliverySession<'a> {
     /// The job's short id, for messages.
     pub id: &'a str,
     pub full_id: &'a str,
+    /// If the job is a continuation, the digits of the first job's short id.
+    pub first_id: Option<&'a str>,
     pub role: DeliveryRole,
     /// Whether the job was known to be replicated when the session started.
     pub is_acknowledged: bool,
@@ -524,6 +526,7 @@ impl RunningSession<'_> {
         let ids = DeliveredJob {
             id: self.session.id.to_owned(),
             full_id: self.session.full_id.to_owned(),
+            first_id: self.session.first_id.map(str::to_owned),
         };
         let options = ApplyOptions {
             redo: self.session.client.redoes_undone_runs,

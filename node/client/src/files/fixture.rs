@@ -190,6 +190,7 @@ impl TestRun {
             job: DeliveredJob {
                 id: format!("job{}-{}", self.number, &full_id[..12]),
                 full_id,
+                first_id: None,
             },
             redo: false,
             submitted_at: None,

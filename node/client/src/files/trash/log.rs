@@ -89,6 +89,9 @@ pub struct DeliveredJob {
     pub id: String,
     /// As 64 hexadecimal digits.
     pub full_id: String,
+    /// For a continuation, the digits of the first job's short id, which the user knows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_id: Option<String>,
 }
 
 /// Tells the changes of one task's result from those of all others in the run.

@@ -378,7 +378,10 @@ fn is_id_of(reference: &str, job: &DeliveredJob) -> bool {
         .strip_prefix(name_of(job))
         .and_then(|it| it.strip_prefix('-'));
     let digits = after_name.unwrap_or(reference);
-    digits.len() >= ID_DIGITS_MIN && job.full_id.starts_with(digits)
+    let is_first_id =
+        |id: &str| id.starts_with(digits) || (id.len() >= ID_DIGITS_MIN && digits.starts_with(id));
+    digits.len() >= ID_DIGITS_MIN
+        && (job.full_id.starts_with(digits) || job.first_id.as_deref().is_some_and(is_first_id))
 }
 
 impl LoggedRun {
