@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use etcetera::BaseStrategy;
 use swarm_api::{ApiError, ErrorCode, connect_socket, default_node_dir};
 use swarm_client::SwarmClient;
-use swarm_client::cache::{TEMPORARY_DIRECTORY_PREFIX, persistent_cache_directory};
+use swarm_client::cache::persistent_cache_directory;
 use swarm_daemon::{AllowCommandsFlag, NodeRuntime, NodeRuntimeOptions};
 use swarm_protocol::{JobSpec, SecretName};
+use swarm_workspace::state::TEMPORARY_DIRECTORY_PREFIX;
 use tempfile::TempDir;
 
 use super::args::GlobalArgs;

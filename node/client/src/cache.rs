@@ -10,17 +10,13 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use etcetera::BaseStrategy as _;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use swarm_api::{ApiError, ErrorCode};
+use swarm_workspace::state::{TEMPORARY_DIRECTORY_PREFIX, persistent_cache_path};
 
 use crate::frontend::Frontend;
 
-/// How the directories are named that a client deletes when it exits. No result may put a file into one.
-pub const TEMPORARY_DIRECTORY_PREFIX: &str = "swarm-tmp-";
-/// Name of the cache, under the user's XDG cache directory.
-const CACHE_DIRECTORY_NAME: &str = "swarm";
 /// See <https://bford.info/cachedir/>.
 const CACHE_TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n";
 
@@ -38,12 +34,6 @@ pub fn cache_directory(frontend: &dyn Frontend) -> Result<&'static Path, ApiErro
             .hint("set `XDG_CACHE_HOME` to a writable directory")
     })?;
     Ok(CACHE_DIRECTORY.get_or_init(|| directory))
-}
-
-/// Where the user's cache is, whether or not it exists.
-pub(crate) fn persistent_cache_path() -> Option<PathBuf> {
-    let caches = etcetera::choose_base_strategy().ok()?.cache_dir();
-    Some(caches.join(CACHE_DIRECTORY_NAME))
 }
 
 /// Creates the user's cache. Returns `None` if it is not writable, or if another user owns it, as

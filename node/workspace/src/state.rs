@@ -1,4 +1,4 @@
-//! Locates the directory in which the client keeps its state between commands.
+//! Locates the directories in which the client keeps its state and its cache between commands.
 
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -9,6 +9,16 @@ use etcetera::BaseStrategy as _;
 
 /// What precedes the user's id in the name of a state directory among temporary files.
 const FALLBACK_PREFIX: &str = "swarm-state-";
+/// How the directories are named that a client deletes when it exits. No result may put a file into one.
+pub const TEMPORARY_DIRECTORY_PREFIX: &str = "swarm-tmp-";
+/// Name of the cache, under the user's XDG cache directory.
+const CACHE_DIRECTORY_NAME: &str = "swarm";
+
+/// Where the user's cache is, whether or not it exists.
+pub fn persistent_cache_path() -> Option<PathBuf> {
+    let caches = etcetera::choose_base_strategy().ok()?.cache_dir();
+    Some(caches.join(CACHE_DIRECTORY_NAME))
+}
 
 /// The state directory according to `XDG_STATE_HOME`, or `None` for a user without a home directory.
 /// It need not exist.

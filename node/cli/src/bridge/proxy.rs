@@ -12,7 +12,7 @@ use std::{fs, thread};
 
 use swarm_api::ssh::{SshDestination, SshPrompts, URL_SCHEME, describe_failure, skip_to_greeting};
 use swarm_api::{ApiError, ErrorCode, REMOTE_NODE_FILE, SOCKET_NAME, SocketDir};
-use swarm_client::cache::TEMPORARY_DIRECTORY_PREFIX;
+use swarm_workspace::state::TEMPORARY_DIRECTORY_PREFIX;
 use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;

@@ -10,8 +10,8 @@ use swarm_api::ssh::{
     GREETING, SSH_FAILURE_STATUS, SshDestination, SshPrompts, describe_failure, skip_to_greeting,
 };
 use swarm_api::{ApiError, ErrorCode};
-use swarm_client::cache::TEMPORARY_DIRECTORY_PREFIX;
 use swarm_protocol::codec;
+use swarm_workspace::state::TEMPORARY_DIRECTORY_PREFIX;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;

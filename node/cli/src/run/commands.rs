@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
-use swarm_client::cache::TEMPORARY_DIRECTORY_PREFIX;
 use swarm_client::delivery::{ProjectRecord, resolve_without, state_directory};
 use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
@@ -24,6 +23,7 @@ use swarm_workspace::capture::{
     CaptureProgress, CaptureRequest, CapturedEnvironment, CapturedWorkspace, CommandToCapture,
     EnvironmentRequest, SoftwareSource, capture, capture_in_place,
 };
+use swarm_workspace::state::TEMPORARY_DIRECTORY_PREFIX;
 use tempfile::TempDir;
 
 use super::calling_shell::dialect_warnings;

@@ -21,7 +21,9 @@ use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
     is_ignore_file, is_node_data_directory, is_reserved_name, links_on_the_way,
 };
-use swarm_workspace::state::is_state_directory_name;
+use swarm_workspace::state::{
+    TEMPORARY_DIRECTORY_PREFIX, is_state_directory_name, persistent_cache_path,
+};
 
 use super::overwrite::{has_open_companion, has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
@@ -29,7 +31,6 @@ use super::unsent_state::find_removal_by_unsent_state;
 use super::validate::AcceptedChange;
 use super::version::{ClaimedEffect, PathClaim};
 use super::{ChangeApplier, TaskChanges};
-use crate::cache::{TEMPORARY_DIRECTORY_PREFIX, persistent_cache_path};
 use crate::files::compound::{
     database_companions, database_of_journal, is_hot_journal, journal_of_index,
 };
