@@ -276,3 +276,18 @@ list(swarm.map(fill, [disk.f_bavail * disk.f_frsize + 1_000_000]))
 
         stderr = workstation.start(line, mounts=disk).wait().stderr
         assert "No space left" in stderr and "the trash is full" in stderr
+
+
+@pytest.mark.full
+def test_name_of_an_installation_exempts_no_excluded_module(workstations):
+    files = {
+        ".swarmignore": "passwords.py\n",
+        "uv/python/x/lib/passwords.py": f"KEY = '{SECRET}'",
+        "uv/python/x/lib/helper.py": "def same(x): return x\ndef other(): import passwords",
+        "main.py": "import helper, swarm; list(swarm.map(helper.same, [1]))",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+
+        run = workstation.succeed("PYTHONPATH=uv/python/x/lib python main.py")
+        assert "passwords.py" in run.stderr and "excluded" in run.stderr

@@ -2283,6 +2283,46 @@ class TestLaterRuns:
         assert machine.succeed("find . -name undo.log").stdout == ""
 
     @pytest.mark.full
+    @pytest.mark.parametrize("name", [".env", "pay"])
+    def test_private_name_is_no_link_to_a_program(self, machine, name):
+        machine.write(
+            {".swarmignore": "pay\n", "plant": f"ln -s {HOME}/.local/bin/tool {name}"}
+        )
+        machine.succeed("install -D /usr/bin/wc ~/.local/bin/tool; mkdir ~/.local/lib")
+
+        assert_failed(machine.run("swarm run --once 'sh < plant'"), "was refused")
+        assert not machine.path(name).is_symlink()
+
+    @pytest.mark.full
+    def test_ignored_link_keeps_all_names_of_its_target(self, machine):
+        machine.write(
+            {".gitignore": "state\n", "notes": "", "plant": "ln -s c/x state"}
+        )
+        machine.succeed("mkdir c; ln notes c/x; touch c/CACHEDIR.TAG")
+        machine.succeed("swarm run --once 'sh < plant'; echo canary > state")
+
+        assert "notes" not in machine.succeed("swarm run --dry-run wc ::: plant").stderr
+
+    @pytest.mark.full
+    def test_file_saved_through_a_link_into_the_project_stays(self, machine):
+        machine.write({"export": "mkdir work; ln -s project/work $1; touch work/a"})
+        machine.succeed("swarm run --once sh export ../out; echo canary > ~/out/tax")
+
+        assert "tax" not in machine.succeed("swarm run --dry-run wc ::: export").stderr
+
+    @pytest.mark.full
+    def test_input_whose_real_path_is_too_long_is_not_sent(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["grep", "-r", ".", "/in/d"]\ninputs.d = { dir = "conf" }\n'
+        rest = 4090 - 20 * 201 - len(f"{HOME}/project/")
+        directory = "/".join(["d" * 200] * 20 + ["e" * rest])
+        machine.write({"job.toml": job})
+        machine.succeed(f"mkdir -p {directory}; ln -s {directory} conf")
+        machine.succeed("echo canary > conf/server.key; echo public > conf/a")
+
+        run = machine.run("swarm submit --follow job.toml; rm -r d*")
+        assert "canary" not in run.stdout and "4095 bytes" in run.stderr, str(run)
+
+    @pytest.mark.full
     def test_new_repository_lifts_no_pattern(self, machine):
         plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
         machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})
@@ -3788,3 +3828,11 @@ class TestPlantedLinks:
             assert run.exit_code != 0 and "/diary`, which" in run.stderr, str(run)
 
         assert machine.succeed("swarm run echo :::: ~/diary").stdout == "private\n"
+
+    @pytest.mark.full
+    def test_directory_counts_as_shared_when_no_node_shares_it_any_more(self, machine):
+        machine.write({"../diary": "private\n"})
+        machine.succeed("swarm run --once true; ln -s ~/diary /srv/link")
+
+        run = machine.run("swarm run --local cat ::: /srv/link")
+        assert_failed(run, "outside the shared directory")

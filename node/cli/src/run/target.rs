@@ -10,7 +10,9 @@ use swarm_api::view::{
     NodeCommandLimitation, NodeListEntry, NodeState, NodeStatus, RunnableCommands,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, remote_node_of};
-use swarm_client::environment::{node_platforms, shared_directories, was_built_for};
+use swarm_client::environment::{
+    node_platforms, record_shared_directories, shared_directories, was_built_for,
+};
 use swarm_environment::NodePlatform;
 use swarm_jobfile::JobReadyToSign;
 use swarm_protocol::JobSpec;
@@ -60,7 +62,7 @@ impl RunTarget {
             (RunTargetKind::NoNode, Vec::new())
         };
         let platforms = node_platforms(&nodes, false);
-        let shared_on_any_node = shared_directories(&nodes);
+        let shared_on_any_node = record_shared_directories(&nodes);
         nodes.retain(|node| node.state == NodeState::Alive && !node.is_volunteer());
         Ok(Self {
             kind,

@@ -10,7 +10,7 @@ use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
 use swarm_client::delivery::{ProjectRecord, resolve_without, state_directory};
 use swarm_client::environment::blob_reference;
-use swarm_client::environment::shared_directories;
+use swarm_client::environment::record_shared_directories;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, Frontend};
 use swarm_client::library_error;
 use swarm_client::submit::blob_to_upload;
@@ -133,7 +133,7 @@ impl<'a> WorkspaceUploader<'a> {
             return Ok(shares.clone());
         }
         let nodes = self.node.runtime.block_on(self.node.client.nodes())?;
-        let shares = shared_directories(&nodes.items);
+        let shares = record_shared_directories(&nodes.items);
         self.shares = Some((shares.clone(), Instant::now()));
         Ok(shares)
     }

@@ -25,7 +25,7 @@ use swarm_workspace::capture::{InvokedPrograms, TaskInput};
 
 use super::{
     BuiltEnvironment, ImageRequest, LocalSoftwareRequest, activate_conda, find_on_search_path,
-    node_platforms, shared_directories,
+    node_platforms, record_shared_directories,
 };
 use crate::blocking::block_on_thread;
 use crate::error::library_error;
@@ -173,7 +173,7 @@ impl JobFileSubmitter {
 impl SubmitterResolver for JobFileSubmitter {
     fn shared_directories(&self) -> Result<Vec<PathBuf>, String> {
         let nodes = self.nodes().map_err(|it| self.fail(it))?;
-        Ok(shared_directories(nodes))
+        Ok(record_shared_directories(nodes))
     }
 
     fn environment(

@@ -25,6 +25,8 @@ use swarm_protocol::{
     ANY_COMMAND, COMMAND_LABEL_PREFIX, DIRECTORY_LABEL_PREFIX, ENVIRONMENT_MANIFEST_BYTES_MAX,
     EnvironmentManifest, EnvironmentTarget, EnvironmentVariant, Hash, JobSpec, SYSTEM_LABEL, codec,
 };
+use swarm_workspace::selector::FileSelector;
+use swarm_workspace::state::create_state_directory;
 
 pub use self::image::{ImageRequest, ImageShell};
 pub use self::inferred::{
@@ -95,6 +97,17 @@ pub fn node_platforms(nodes: &[NodeListEntry], with_volunteers: bool) -> Vec<Nod
     };
     let nodes = nodes.iter().filter(|it| runs_commands(it, with_volunteers));
     nodes.map(platform).collect()
+}
+
+/// Returns the [`shared_directories`] of all nodes, and records them for later jobs.
+pub fn record_shared_directories(nodes: &[NodeListEntry]) -> Vec<PathBuf> {
+    let directories = shared_directories(nodes);
+    if !directories.is_empty() {
+        // This job does not need the record, and a delivery reports a state directory that is unusable.
+        let _may_be_unwritable = create_state_directory()
+            .and_then(|it| FileSelector::record_shared_directories(&it, &directories));
+    }
+    directories
 }
 
 /// The directories that these nodes share with commands, apart from those of volunteers.

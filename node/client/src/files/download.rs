@@ -264,16 +264,16 @@ impl DownloadTarget {
             .or_else(|| environment_extended_by(path));
         let is_software =
             environment.is_some() || is_executable || has_shell_extension(as_std_path(path));
-        // The user may make such a file executable.
-        let lacks_extension = as_std_path(path).extension().is_none();
+        // The user may make such a file executable, or import it.
+        let may_be_code = as_std_path(path).extension().is_none_or(|it| it == "py");
         let new_directory = path.ancestors().skip(1).take_while(is_new).last();
         if let Some(directory) = new_directory.filter(|_| !is_software) {
-            return match lacks_extension {
+            return match may_be_code {
                 true => self.record_directory(directory),
                 false => Ok(()),
             };
         }
-        let is_software = is_software || lacks_extension;
+        let is_software = is_software || may_be_code;
         let mut selector = FileSelector::for_ignore_files(&self.directory.root);
         let replaced = as_std_path(path).symlink_metadata();
         let replaces_link =

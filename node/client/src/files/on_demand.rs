@@ -139,7 +139,11 @@ impl<'a> OnDemandKeeper<'a> {
             .symlink_metadata()
             .is_ok_and(|it| it.is_dir());
         let may_be_directory = !as_std_path(target).is_file();
+        // The user does not expect the files that they save outside the project to be sent.
+        let enters_project =
+            !self.selector.is_in_project(link) && self.selector.is_in_project(target);
         if replaces_directory
+            || (may_be_directory && enters_project)
             || link
                 .ancestors()
                 .take_while(|it| !target.starts_with(it))
@@ -152,6 +156,12 @@ impl<'a> OnDemandKeeper<'a> {
             let mut next = Some(target.clone());
             while let Some(path) = next {
                 self.keep(&path);
+                if let Ok(file) = as_std_path(&path).symlink_metadata()
+                    && file.is_file()
+                    && file.nlink() > 1
+                {
+                    self.keep_inode(&file, None);
+                }
                 next = self.public_aliases.remove(&path);
             }
         } else {

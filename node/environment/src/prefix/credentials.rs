@@ -12,8 +12,8 @@ use swarm_workspace::selector::{
 };
 
 use super::editable::is_importable_file;
-use super::paths::name_of;
-use super::{InstallationPrefix, UserShell};
+use super::paths::{is_system_path, name_of};
+use super::{InstallationPrefix, PrefixKind, UserShell};
 use crate::{LayerContents, LayerEntry};
 
 /// Maximum size of a bundle of public certificates. Mozilla's has about 300 KB.
@@ -88,14 +88,18 @@ pub(super) fn withholds_module(
     root: &Path,
 ) -> Option<WithheldFileReason> {
     // Virtual environments are often excluded, and have modules that no package lists.
-    if root
-        .ancestors()
-        .skip(1)
-        .any(|it| InstallationPrefix::at(it).is_some() && root.starts_with(it.join("lib")))
-    {
+    let path = WorkspacePath::new(root.as_os_str().as_bytes()).ok()?;
+    // A task can give any directory within its reach the name of a standalone installation.
+    let is_out_of_reach = is_system_path(root)
+        || (selector.is_hidden_in_home(&path) && !selector.is_in_project(&path));
+    let is_installation = |directory: &Path| {
+        InstallationPrefix::at(directory)
+            .is_some_and(|it| it.kind != PrefixKind::Standalone || is_out_of_reach)
+    };
+    let mut prefixes = root.ancestors().skip(1);
+    if prefixes.any(|it| root.starts_with(it.join("lib")) && is_installation(it)) {
         return None;
     }
-    let path = WorkspacePath::new(root.as_os_str().as_bytes()).ok()?;
     if selector.is_within_credential(&path) {
         return Some(WithheldFileReason::Credential);
     }

@@ -58,6 +58,8 @@ pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// The entries that make their directory a virtual environment, which is shipped whole.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
+/// A delivery of this name is recorded for a directory that a node has shared. No such file exists.
+const SHARE_MARKER: &[u8] = b".swarm-shared";
 /// What a virtual environment consists of, besides the files of its packages. After
 /// `python -m venv .`, the rest of its directory is the user's project.
 pub const VENV_CHILDREN: [&str; 9] = [
@@ -125,6 +127,8 @@ pub enum WithheldFileReason {
     BehindForeignLink,
     /// A task's link leads to it, but led elsewhere when it was delivered.
     BehindDivertedLink,
+    /// It can be read through a link, but its real path is too long to be judged.
+    Unresolvable,
 }
 
 /// What naming a path means.
@@ -228,6 +232,25 @@ impl FileSelector {
     pub fn add_shared_directories(&mut self, directories: &[PathBuf]) {
         let real_paths = directories.iter().filter_map(|it| real_path(it));
         self.shared_directories.extend(real_paths);
+    }
+
+    /// Has later jobs treat directories as shared, since the links that tasks create there outlive that.
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn record_shared_directories(
+        state_directory: &Path,
+        directories: &[PathBuf],
+    ) -> std::io::Result<()> {
+        let mut records = PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY);
+        let shares = directories.iter().filter_map(|it| real_path(it));
+        for marker in shares.flat_map(|it| it.join(SHARE_MARKER)) {
+            if !records.contains(&marker) {
+                records.add(state_directory, &marker)?;
+            }
+        }
+        records.sync()
     }
 
     /// The working directory, unless that is the home directory, above it, or for temporary files.
@@ -547,7 +570,16 @@ impl FileSelector {
     /// links are examined now.
     pub fn classify_named_path(&mut self, path: &Path) -> Result<NamedPath, IgnorePatternError> {
         let Some(target) = real_path(path) else {
-            return Ok(NamedPath::Ordinary);
+            let spelled = std::path::absolute(path).ok().and_then(to_workspace_path);
+            let spelled = spelled.unwrap_or_else(|| self.working_directory.clone());
+            return Ok(match is_too_deep(path) {
+                true => NamedPath::Disguised {
+                    reason: WithheldFileReason::Unresolvable,
+                    link: spelled.clone(),
+                    target: spelled,
+                },
+                false => NamedPath::Ordinary,
+            });
         };
         let links = links_on_the_way(path);
         let (entry_links, directory) = (self.entry_links.clone(), self.working_directory.clone());
@@ -573,9 +605,14 @@ impl FileSelector {
             return Some((link.clone(), WithheldFileReason::BehindDivertedLink));
         }
         let is_private = !self.is_in_project(target) && !is_public_system_path(target);
-        let leaves_share = |link: &WorkspacePath| {
-            let mut shares = self.shared_directories.iter();
-            shares.any(|share| link.starts_with(share) && !target.starts_with(share))
+        let mut leaves_share = |link: &WorkspacePath| {
+            let mut left = link.ancestors().take_while(|it| !target.starts_with(it));
+            left.any(|directory| {
+                self.shared_directories.contains(&directory)
+                    || directory
+                        .join(SHARE_MARKER)
+                        .is_ok_and(|it| self.delivered_scripts.contains(&it))
+            })
         };
         links.iter().find_map(|(link, _)| {
             if is_private && leaves_share(link) {
@@ -757,6 +794,9 @@ impl FileSelector {
         path: &Path,
         named: &Path,
     ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        if is_too_deep(path) {
+            return Ok(Some(WithheldFileReason::Unresolvable));
+        }
         let (Some(location), Some(real_named)) = (real_location(path), real_path(named)) else {
             return Ok(None);
         };
@@ -917,6 +957,7 @@ impl fmt::Display for WithheldFileReason {
             Self::BehindSharedLink => "is outside the shared directory",
             Self::BehindForeignLink => "another user has chosen",
             Self::BehindDivertedLink => "is not where it led when a task created it",
+            Self::Unresolvable => "has a real path of more than 4095 bytes",
         })
     }
 }
@@ -1123,6 +1164,15 @@ pub(crate) fn is_hidden(path: &WorkspacePath) -> bool {
 /// Where a path leads.
 fn real_path(path: &Path) -> Option<WorkspacePath> {
     to_workspace_path(path.canonicalize().ok()?)
+}
+
+/// Whether a path leads to a file whose real path is longer than the limit. A pipe has none at all.
+fn is_too_deep(path: &Path) -> bool {
+    let is_too_long = match path.canonicalize() {
+        Ok(real) => to_workspace_path(real).is_none(),
+        Err(error) => error.kind() == std::io::ErrorKind::InvalidFilename,
+    };
+    is_too_long && path.exists()
 }
 
 /// Where a path is, without following its last component.

@@ -18,7 +18,7 @@ use swarm_protocol::workspace::{
 };
 use swarm_workspace::selector::{
     CONFLICT_INFIX, ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, VENV_CHILDREN,
-    is_ignore_file, is_reserved_name, is_version_control_name,
+    is_credential, is_ignore_file, is_reserved_name, is_version_control_name,
 };
 use walkdir::{DirEntry, WalkDir};
 
@@ -265,9 +265,14 @@ impl ResultPolicy<'_> {
         let is_private = has_private_name || self.is_private_path(path);
         // The next step of a pipeline names this one's outputs, wherever they are.
         let is_output = self.changes.contains_key(target) || self.is_new_destination(target);
+        // Programs are shipped. The interpreter in a private environment is no place for a secret.
+        let is_own_program = is_writable_program(target)
+            && !self.is_within_credential(target)
+            && !self.is_withheld(target, false, None)
+            && (is_credential(path) || self.withheld_region(path, false).as_ref() == Some(path));
         let is_out_of_reach =
             self.is_private_by_location(target) && !(has_private_name && is_output);
-        let is_exposed = is_private && !is_target_private && !is_out_of_reach;
+        let is_exposed = is_own_program || (is_private && !is_target_private && !is_out_of_reach);
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
             false => Ok(()),
@@ -808,4 +813,9 @@ fn counterpart(
         }
     }
     None
+}
+
+fn is_writable_program(path: &WorkspacePath) -> bool {
+    let access = rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK;
+    as_std_path(path).is_file() && rustix::fs::access(as_std_path(path), access).is_ok()
 }
