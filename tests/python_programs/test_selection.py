@@ -291,3 +291,38 @@ def test_name_of_an_installation_exempts_no_excluded_module(workstations):
 
         run = workstation.succeed("PYTHONPATH=uv/python/x/lib python main.py")
         assert "passwords.py" in run.stderr and "excluded" in run.stderr
+
+
+@pytest.mark.full
+def test_package_record_claims_no_credential_outside_a_site_directory(workstations):
+    site = "../x-site-packages"
+    files = {
+        f"{site}/tool.py": "def same(x): return x",
+        f"{site}/tool-1.dist-info/METADATA": "Name: tool\nVersion: 1\n",
+        f"{site}/tool-1.dist-info/RECORD": "tool.py,,\nconf/server.key,,\n",
+        f"{site}/conf/server.key": SECRET,
+        "main.py": "import tool, swarm; list(swarm.map(tool.same, [1]))",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+
+        run = workstation.succeed(f"PYTHONPATH={site} python main.py")
+        assert "server.key" in run.stderr and "credentials" in run.stderr
+
+
+@pytest.mark.full
+def test_downloaded_module_sends_no_neighbor(workstations):
+    module = "def read(): return open(__file__[:-8] + 'pay').read()"
+    job = 'name = "j"\n[task.gen]\ncommand = ["sh", "-c", "cat /in/m > model.py"]\n'
+    files = {
+        "../lib/gen/pay": SECRET,
+        "job.toml": job + 'inputs.m = { file = "m" }',
+        "m": module,
+        "main.py": "import model, swarm; print(swarm.Executor().submit(model.read).result())",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed("swarm submit job.toml --get ../lib")
+
+        run = workstation.run("PYTHONPATH=~/lib/gen python main.py")
+        assert SECRET not in run.stdout and "gen/pay" in run.stderr

@@ -285,7 +285,7 @@ impl DownloadTarget {
         let state_directory = create_state_directory()?;
         let mut keeper = OnDemandKeeper::with_state_directory(&mut selector, &state_directory);
         keeper.before_change(path);
-        keeper.before_writing(path, is_executable);
+        keeper.before_writing(path, is_executable || may_be_code);
         if let Some(environment) = &environment {
             keeper.before_defining_environment(environment);
         }

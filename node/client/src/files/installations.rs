@@ -52,7 +52,10 @@ pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath
         .take(2)
         .find(|it| has_suffix(it, [".dist-info", ".egg-info"]))?;
     let directory = metadata.parent()?;
-    if !has_suffix(&directory, SITE_DIRECTORY_NAMES) {
+    if !SITE_DIRECTORY_NAMES
+        .iter()
+        .any(|it| as_std_path(&directory).ends_with(it))
+    {
         return Some(directory);
     }
     // A `RECORD` also lists scripts and data, anywhere in the prefix.

@@ -27,7 +27,7 @@ from ._client import NodeClient, NodeRecord
 from ._errors import Error
 from ._installation import (
     NATIVE_FILE,
-    SITE_DIRECTORY_NAMES,
+    SITE_DIRECTORY_SUFFIXES,
     Files,
     Package,
     current_installation,
@@ -325,7 +325,7 @@ def package_layers(package: Package) -> Iterator[Layer]:
 
 def is_installed_site(directory: str) -> bool:
     """Return whether only installers write to a directory. In the project, a task may choose any name."""
-    if not directory.endswith(SITE_DIRECTORY_NAMES):
+    if not directory.endswith(SITE_DIRECTORY_SUFFIXES):
         return False
     location = os.path.realpath(directory)
     is_in_project = location.startswith(os.path.join(os.getcwd(), ""))
@@ -368,7 +368,7 @@ def package_mounts(package: Package) -> set[str]:
     """Return the paths to mount. The helper ignores those in system directories."""
     if not package.site:
         return set()
-    if package.site.endswith(SITE_DIRECTORY_NAMES):
+    if package.site.endswith(SITE_DIRECTORY_SUFFIXES):
         return {package.site}
     # The target of `pip install --target` may be a directory that tasks need, like `/tmp`.
     relative_paths = (os.path.relpath(path, package.site) for path in package.files)

@@ -35,7 +35,7 @@ else:
 # Local files, by their paths in a task's sandbox or in a package.
 Files = dict[str, str]
 
-SITE_DIRECTORY_NAMES = ("site-packages", "dist-packages")
+SITE_DIRECTORY_SUFFIXES = ("/site-packages", "/dist-packages")
 # A site directory, and the name of one of its entries.
 SITE_ENTRY = re.compile(r"(.*?/(?:site|dist)-packages)/([^/]+)")
 METADATA_DIRECTORY = re.compile(r"([^-]+)(-.*)?\.(dist|egg)-info$")
@@ -174,7 +174,7 @@ class Installation:
             url = urllib.parse.urlparse(origin.get("url", ""))
             return os.path.realpath(urllib.parse.unquote(url.path))
         # Setuptools leaves an `.egg-info` directory next to a project's sources.
-        is_installed = self.site(name).endswith(SITE_DIRECTORY_NAMES)
+        is_installed = self.site(name).endswith(SITE_DIRECTORY_SUFFIXES)
         if not is_installed and distribution.read_text("SOURCES.txt"):
             return self.site(name)
         return None
@@ -276,7 +276,7 @@ def distribution_name(distribution: metadata.Distribution) -> str | None:
 
 
 def is_site_directory(path: str) -> bool:
-    return path.endswith(SITE_DIRECTORY_NAMES) and os.path.isdir(path)
+    return path.endswith(SITE_DIRECTORY_SUFFIXES) and os.path.isdir(path)
 
 
 def index_site_entries(
