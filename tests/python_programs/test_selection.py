@@ -326,3 +326,33 @@ def test_downloaded_module_sends_no_neighbor(workstations):
 
         run = workstation.run("PYTHONPATH=~/lib/gen python main.py")
         assert SECRET not in run.stdout and "gen/pay" in run.stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "plant, withheld",
+    [
+        (
+            "echo home = /usr/bin > pyvenv.cfg; mkdir bin; ln -s /usr/bin/python3 bin/python",
+            "passwords.py`",
+        ),
+        (
+            "mkdir lib/h-1.dist-info; cd lib/h-*; echo Name: h > METADATA; printf '%s.py,,\\n' helper passwords > RECORD",
+            ".pyc`",
+        ),
+    ],
+)
+def test_planted_metadata_ships_no_excluded_module(workstations, plant, withheld):
+    files = {
+        ".swarmignore": "passwords.py\n",
+        "lib/helper.py": "def same(x): return x\ndef other(): import passwords",
+        "main.py": "import helper, swarm; list(swarm.map(helper.same, [1]))",
+        "plant": plant,
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed("swarm run --once sh plant")
+        workstation.write({"lib/passwords.py": f"KEY = '{SECRET}'"})
+        workstation.succeed("python -m compileall lib")
+
+        assert withheld in workstation.succeed("PYTHONPATH=lib python main.py").stderr

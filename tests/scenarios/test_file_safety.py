@@ -2323,6 +2323,22 @@ class TestLaterRuns:
         assert "canary" not in run.stdout and "4095 bytes" in run.stderr, str(run)
 
     @pytest.mark.full
+    def test_private_name_is_no_link_to_a_credential_that_is_sent(self, machine):
+        machine.write({"ca.pem": "1", "plant": "ln -s $1 .env"})
+
+        assert_failed(machine.run("swarm run sh plant ::: ca.pem"), "was refused")
+
+    @pytest.mark.full
+    def test_ignore_file_whose_real_path_is_too_long_is_not_skipped(self, machine):
+        rest = 4090 - 20 * 201 - len(f"{HOME}/project/")
+        directory = "/".join(["d" * 200] * 20 + ["e" * rest])
+        machine.succeed(f"mkdir -p {directory}; ln -s {directory} conf")
+        machine.succeed("echo canary > conf/pw; echo pw > conf/.swarmignore")
+
+        run = machine.run("echo 'cat conf/p?' > s; swarm run --once sh s; rm -r d*")
+        assert "canary" not in run.stdout and "error: " in run.stderr, str(run)
+
+    @pytest.mark.full
     def test_new_repository_lifts_no_pattern(self, machine):
         plant = "mkdir -p d/.git/info; echo '!*' > d/.git/info/exclude"
         machine.write({".gitignore": "state\n", "d/a": "", "plant": plant})

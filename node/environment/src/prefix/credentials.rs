@@ -53,7 +53,10 @@ pub fn withhold_files(
             Some(root) => {
                 // An entry of `sys.path` may lead through a link.
                 let location = source.canonicalize();
-                withholds_source(&mut selector, location.as_ref().unwrap_or(source), root)
+                let location = location.as_ref().unwrap_or(source);
+                withholds_source(&mut selector, location, root).or_else(|| {
+                    withholds_source(&mut selector, &source_of_bytecode(location)?, root)
+                })
             }
             None if source == destination => None,
             None if is_within_credential(source) && !is_within_credential(destination) => {
@@ -67,6 +70,13 @@ pub fn withhold_files(
         reason.is_none()
     });
     withheld
+}
+
+/// The module from which a file such as `__pycache__/a.cpython-311.pyc` was compiled.
+fn source_of_bytecode(path: &Path) -> Option<PathBuf> {
+    let cache = path.parent().filter(|it| it.ends_with("__pycache__"))?;
+    let (stem, _) = name_of(path).split_once('.')?;
+    Some(cache.with_file_name(format!("{stem}.py")))
 }
 
 /// Why a file that a package has at `path` is not shipped, if a task's link leads to its `source`.
@@ -92,12 +102,13 @@ pub(super) fn withholds_module(
     // A task can give any directory within its reach the name of a standalone installation.
     let is_out_of_reach = is_system_path(root)
         || (selector.is_hidden_in_home(&path) && !selector.is_in_project(&path));
-    let is_installation = |directory: &Path| {
-        InstallationPrefix::at(directory)
-            .is_some_and(|it| it.kind != PrefixKind::Standalone || is_out_of_reach)
-    };
-    let mut prefixes = root.ancestors().skip(1);
-    if prefixes.any(|it| root.starts_with(it.join("lib")) && is_installation(it)) {
+    let mut prefixes = root.ancestors().zip(path.ancestors()).skip(1);
+    if prefixes.any(|(directory, prefix)| {
+        root.starts_with(directory.join("lib"))
+            && InstallationPrefix::at(directory)
+                .is_some_and(|it| it.kind != PrefixKind::Standalone || is_out_of_reach)
+            && !selector.is_delivered_environment(&prefix)
+    }) {
         return None;
     }
     if selector.is_within_credential(&path) {

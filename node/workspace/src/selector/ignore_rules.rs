@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use rustix::fs::{AtFlags, statat};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path, to_lowercase};
@@ -428,7 +429,7 @@ fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Opti
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
     let path = local_path(directory).join(IGNORE_FILE_NAME);
     // A link that leads nowhere is an error, since it was meant to exclude something.
-    if !path.is_file() && !path.is_symlink() {
+    if !path.is_file() && !path.is_symlink() && !has_unreachable_ignore_file(directory) {
         return Ok(None);
     }
     let failed = |source| IgnorePatternError {
@@ -436,7 +437,9 @@ fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, Ig
         source,
     };
     if !path.is_file() {
-        return Err(failed("it does not lead to a regular file".into()));
+        return Err(failed(
+            "it does not lead to a regular file, or its path is too long".into(),
+        ));
     }
     let text = std::fs::read_to_string(&path).map_err(|error| failed(error.into()))?;
     let lines = text
@@ -445,6 +448,13 @@ fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, Ig
         .map(str::to_owned);
     let patterns = PatternList::new(directory, lines.collect());
     patterns.map(Some).map_err(|error| failed(error.into()))
+}
+
+/// Whether a directory has an ignore file whose path is longer than the limit.
+fn has_unreachable_ignore_file(directory: &WorkspacePath) -> bool {
+    let has_entry = |it| statat(it, IGNORE_FILE_NAME, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    directory.join(IGNORE_FILE_NAME.as_bytes()).is_err()
+        && std::fs::File::open(local_path(directory)).is_ok_and(has_entry)
 }
 
 #[cfg(test)]

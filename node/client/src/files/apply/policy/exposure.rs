@@ -257,7 +257,10 @@ impl ResultPolicy<'_> {
             !matches!(self.changes.get(path), Some(FileChangeKind::Symlink { .. }));
         let is_target_private = match self.withheld_region(path, !is_regular_file) {
             // Any other pattern may be one that a task has written, and that an undo takes away.
-            Some(region) => target.starts_with(&region) || self.is_within_credential(target),
+            Some(region) => {
+                target.starts_with(&region)
+                    || (self.is_within_credential(target) && !self.is_sent(target))
+            }
             None => self.is_never_sent(target),
         };
         let has_private_name =
