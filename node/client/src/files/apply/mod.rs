@@ -76,6 +76,7 @@ use self::variables::WithheldVariableMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;
 use super::installations::environment_marked_by;
+use super::trash::budget::Eviction;
 use super::trash::log::DeliveryRecord;
 use super::trash::roots::TrashSection;
 use super::trash::{DeliveredJob, SharedTrash};
@@ -203,7 +204,7 @@ impl ChangeApplier {
         let mut applier = Self::open_without_expiry(manifest, &options)?;
         journal::remove_expired(&options.journal);
         let evicted = options.trash.lock().enforce_limits();
-        applier.warn_about_evictions(&evicted);
+        applier.warn_about_evictions(evicted);
         Ok(applier)
     }
 
@@ -441,9 +442,9 @@ impl ChangeApplier {
         }
     }
 
-    fn warn_about_evictions(&mut self, evicted: &[TrashSection]) {
+    fn warn_about_evictions(&mut self, evicted: Vec<Eviction>) {
         let runs_without = |section| {
-            let count = evicted.iter().filter(|it| **it == section).count();
+            let count = evicted.iter().filter(|it| it.section == section).count();
             (count > 0).then(|| pluralize(count as u64, "earlier run"))
         };
         if let Some(runs) = runs_without(TrashSection::Undone) {
@@ -454,11 +455,12 @@ impl ChangeApplier {
         if let Some(runs) = runs_without(TrashSection::Originals) {
             self.warn_about_loss(format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"));
         }
+        evicted.into_iter().for_each(Eviction::mark_reported);
     }
 
     fn warn_about_new_evictions(&mut self) {
         let evicted = self.trash.lock().take_evicted();
-        self.warn_about_evictions(&evicted);
+        self.warn_about_evictions(evicted);
     }
 
     fn end_batch(&mut self) {

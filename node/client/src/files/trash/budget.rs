@@ -1,6 +1,7 @@
 //! The limit on the size of the trash, which all roots on one file system share.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::KeepError;
 use super::log::LOG_NAME;
 use super::roots::{self, DiskSpace, RunDirectory, SENT_DIRECTORY, TrashSection};
+use crate::files::apply::interruption_point;
 
 /// How long the sizes of other runs are trusted, which other processes may change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -27,7 +29,7 @@ pub(super) struct TrashBudget {
     others: VecDeque<EvictionCandidate>,
     others_bytes: u64,
     /// The sections that have been deleted since the user was last told.
-    pub(super) evicted: Vec<TrashSection>,
+    pub(super) evicted: Vec<Eviction>,
     measured_at: Instant,
     /// Whether the other runs have been measured in the current batch.
     are_others_current: bool,
@@ -45,18 +47,51 @@ struct EvictionCandidate {
     bytes: u64,
 }
 
+/// The deletion of a run's section before its time, of which the user has yet to be told.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::files) struct Eviction {
+    pub section: TrashSection,
+    /// An empty file beside the run's log, from which the next delivery learns of the eviction if this
+    /// process is killed.
+    marker: PathBuf,
+}
+
+impl Eviction {
+    fn new(main_root: &Path, run: &RunDirectory, section: TrashSection) -> Self {
+        let name = run.path.file_name().unwrap_or_default();
+        let marker = main_root.join(name).join(section.eviction_marker_name());
+        Self { section, marker }
+    }
+
+    /// Notes that the user will be told in another way.
+    pub(in crate::files) fn mark_reported(self) {
+        let _repeated_at_worst = fs::remove_file(self.marker);
+    }
+}
+
 /// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
-/// again. Returns the sections that were deleted before their time. The run with the directory
-/// name `current_run` keeps its originals, as it would without an interruption.
-pub(in crate::files) fn enforce_limits(main_root: &Path, current_run: &str) -> Vec<TrashSection> {
+/// again. Returns the evictions, including those that a killed process has not reported. The run with
+/// the directory name `current_run` keeps its originals, as it would without an interruption.
+pub(in crate::files) fn enforce_limits(main_root: &Path, current_run: &str) -> Vec<Eviction> {
     let _ = roots::empty(main_root, roots::TRASH_RETENTION, false);
-    let mut evicted = Vec::new();
+    let mut evicted = unreported_evictions(main_root);
     for roots in roots_by_device(main_root).into_values() {
         let mut budget = TrashBudget::measure(main_root, roots, current_run);
         budget.evict_excess();
         evicted.append(&mut budget.evicted);
     }
+    // An interrupted eviction has just been repeated.
+    evicted.sort_by(|left, right| left.marker.cmp(&right.marker));
+    evicted.dedup();
     evicted
+}
+
+fn unreported_evictions(main_root: &Path) -> Vec<Eviction> {
+    let runs = roots::list_runs(main_root);
+    let possible = runs.iter().flat_map(|run| {
+        TrashSection::IN_EVICTION_ORDER.map(|section| Eviction::new(main_root, run, section))
+    });
+    possible.filter(|it| it.marker.exists()).collect()
 }
 
 /// The roots that exist, by the device numbers of their file systems.
@@ -225,10 +260,17 @@ impl TrashBudget {
         let Ok(_lock) = candidate.directories[0].lock(&self.main_root) else {
             return true;
         };
+        let eviction = Eviction::new(
+            &self.main_root,
+            &candidate.directories[0],
+            candidate.section,
+        );
+        let _needs_a_free_inode = File::create_new(&eviction.marker);
         for directory in &candidate.directories {
             directory.evict(candidate.section.subdirectories());
         }
-        self.evicted.push(candidate.section);
+        interruption_point();
+        self.evicted.push(eviction);
         true
     }
 }

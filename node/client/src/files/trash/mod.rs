@@ -26,12 +26,11 @@ use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 use walkdir::WalkDir;
 
-use self::budget::TrashBudget;
+use self::budget::{Eviction, TrashBudget};
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, LogEntry, RecordedChange, TaskResultId, UndoLog, UndoRecord};
 use self::roots::{
-    DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, TrashSection, UNDONE_DIRECTORY,
-    UNSENT_DIRECTORY,
+    DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, UNDONE_DIRECTORY, UNSENT_DIRECTORY,
 };
 pub use self::roots::{TrashUsage, empty, measure};
 use super::apply::with_suffix;
@@ -188,7 +187,7 @@ impl RunTrash {
     }
 
     /// See [`budget::enforce_limits`].
-    pub(super) fn enforce_limits(&self) -> Vec<TrashSection> {
+    pub(super) fn enforce_limits(&self) -> Vec<Eviction> {
         budget::enforce_limits(&self.main_root, &self.name)
     }
 
@@ -262,7 +261,7 @@ impl RunTrash {
     }
 
     /// The sections of other runs that have been deleted since the last call.
-    pub(super) fn take_evicted(&mut self) -> Vec<TrashSection> {
+    pub(super) fn take_evicted(&mut self) -> Vec<Eviction> {
         self.budgets
             .values_mut()
             .flat_map(|it| std::mem::take(&mut it.evicted))

@@ -361,6 +361,13 @@ impl TrashSection {
         }
     }
 
+    pub(super) const fn eviction_marker_name(self) -> &'static str {
+        match self {
+            Self::Undone => "evicted-undone",
+            Self::Originals => "evicted",
+        }
+    }
+
     /// The file with the section's disk usage in bytes, which spares a scan.
     const fn size_file_name(self) -> &'static str {
         match self {

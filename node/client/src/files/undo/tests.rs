@@ -2244,6 +2244,30 @@ fn warning_about_a_lost_original_survives_a_kill_at_any_point() {
 }
 
 #[test]
+fn warning_about_an_eviction_survives_a_kill_at_any_point() {
+    for points in 0.. {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        let content = "1".repeat(60 << 10);
+        let mut run = run.placeholder("a", &content).placeholder("b", &content);
+        run.apply(&[&run.result(0).remove("a")]);
+        run.number += 1;
+        let result = run.result(0).remove("b");
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
+        run.apply(&[&result]);
+
+        let warnings = run.open().take_warnings().concat();
+        assert!(warnings.contains("the trash is full"), "point {points}");
+        assert_eq!(run.open().take_warnings(), NO_PROBLEMS);
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
 fn cache_that_cannot_follow_its_directory_is_reported() {
     let mut run = TestRun::new();
     run.add_directories(&run.path("disk"));
