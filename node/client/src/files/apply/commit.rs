@@ -24,7 +24,7 @@ use super::error::duplicate;
 use super::journal::{JournalRecord, ResultKey};
 use super::layout::{appended_suffix, conflict_suffix};
 use super::originals::PlanContext;
-use super::overwrite::{OverwriteStep, is_open_for_writing};
+use super::overwrite::{OverwriteStep, find_file_open_for_writing, is_open_for_writing};
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
@@ -952,6 +952,11 @@ impl ChangeApplier {
     ) -> Result<Option<ProblemKind>, ApplyError> {
         if let Err(error) = check_has_no_mount(as_std_path(path)) {
             return Ok(Some(ProblemKind::NotRemoved(error.to_string())));
+        }
+        if let Some(file) = find_file_open_for_writing(path) {
+            let file = self.layout.display(&file);
+            let cause = format!("a program has `{file}` open for writing");
+            return Ok(Some(ProblemKind::NotRemoved(cause)));
         }
         // Nobody has looked at the contents, which an earlier task may have moved there.
         let cache = ObsoleteFile {

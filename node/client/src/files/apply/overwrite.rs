@@ -27,7 +27,9 @@ use crate::files::compound::database_companions;
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
 use crate::files::trash::roots::DiskSpace;
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
+use crate::files::tree::{
+    FileStatus, FileTree, LocalFileKind, as_std_path, contains_at, to_workspace_path,
+};
 
 /// Copies a temporary file into the file at its path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -245,6 +247,17 @@ pub(in crate::files) fn is_open_for_writing(tree: &mut FileTree, path: &Workspac
         && tree
             .open(path, OFlags::RDONLY)
             .is_ok_and(|file| refuses_lease(&file, libc::F_RDLCK))
+}
+
+/// A file anywhere in a directory that [is open for writing](is_open_for_writing).
+pub(super) fn find_file_open_for_writing(directory: &WorkspacePath) -> Option<WorkspacePath> {
+    let mut tree = FileTree::default();
+    let entries = walkdir::WalkDir::new(as_std_path(directory)).follow_root_links(false);
+    let mut paths = entries
+        .into_iter()
+        .flatten()
+        .flat_map(|it| to_workspace_path(it.path()));
+    paths.find(|it| is_open_for_writing(&mut tree, it))
 }
 
 /// Whether the journal of a database, or the database of a journal, is open for writing. Its program

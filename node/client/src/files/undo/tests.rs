@@ -2073,6 +2073,18 @@ fn cache_with_a_mount_point_is_not_removed() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn cache_with_a_file_that_is_open_for_writing_is_not_removed() {
+    let run = TestRun::new().sent("d/a", "1");
+    fs::create_dir_all(run.local("d/__pycache__/logs")).unwrap();
+    let _writer = File::create(run.local("d/__pycache__/logs/b")).unwrap();
+
+    let problems = run.apply(&[&run.result(0).remove("d").remove("d/a")]);
+    assert!(problems.concat().contains("logs/b` open"), "{problems:?}");
+    assert_eq!(run.files(), ["d/__pycache__/logs/b="]);
+}
+
+#[test]
 fn changes_on_an_unmounted_disk_stay_pending() {
     let run = TestRun::new();
     let Some(mount) = SmallFileSystem::mount(run.local("")) else {
@@ -2224,26 +2236,6 @@ fn run_that_is_being_undone_is_not_evicted() {
 }
 
 #[test]
-fn warning_about_a_lost_original_survives_a_kill_at_any_point() {
-    for points in 0.. {
-        let run = TestRun::new();
-        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
-            return swarm_test_support::skip_unsupported(NO_MOUNTS);
-        };
-        let run = run.sent("a", &"1".repeat(200 << 10));
-        let result = run.result(0).remove("a");
-        let has_finished = run_until_point(points, || run.apply(&[&result]));
-        run.apply(&[&result]);
-
-        assert!(run.open().take_warnings()[0].contains("are not kept"));
-        assert_eq!(run.open().take_warnings(), NO_PROBLEMS);
-        if has_finished {
-            break;
-        }
-    }
-}
-
-#[test]
 fn warning_about_an_eviction_survives_a_kill_at_any_point() {
     for points in 0.. {
         let run = TestRun::new();
@@ -2260,6 +2252,26 @@ fn warning_about_an_eviction_survives_a_kill_at_any_point() {
 
         let warnings = run.open().take_warnings().concat();
         assert!(warnings.contains("the trash is full"), "point {points}");
+        assert_eq!(run.open().take_warnings(), NO_PROBLEMS);
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn warning_about_a_lost_original_survives_a_kill_at_any_point() {
+    for points in 0.. {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        let run = run.sent("a", &"1".repeat(200 << 10));
+        let result = run.result(0).remove("a");
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
+        run.apply(&[&result]);
+
+        assert!(run.open().take_warnings()[0].contains("are not kept"));
         assert_eq!(run.open().take_warnings(), NO_PROBLEMS);
         if has_finished {
             break;
