@@ -25,8 +25,8 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, GuardedFile, STAGING_PREFIX, guarded_file, has_shell_extension, is_ignore_file,
-    is_reserved_name,
+    FileSelector, GuardedFile, IGNORE_FILE_NAME, STAGING_PREFIX, guarded_file, has_shell_extension,
+    is_ignore_file, is_reserved_name,
 };
 use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
@@ -167,6 +167,7 @@ impl DownloadTarget {
             }
             self.refuse_installation_marker(&path)?;
             self.refuse_git_hook(&path)?;
+            refuse_dangling_ignore_file(&path)?;
             self.create_parents(&mut tree, &partial)?;
             self.refuse_symlink(&mut tree, &partial)?;
             tree.open_or_create(&partial)
@@ -425,6 +426,20 @@ impl DownloadTarget {
     }
 }
 
+/// Fails if an ignore file above `path` is a link that leads nowhere. That stops later jobs, but a
+/// download could create its target, with patterns of a task's choice.
+fn refuse_dangling_ignore_file(path: &WorkspacePath) -> io::Result<()> {
+    let directories = as_std_path(path).ancestors().skip(1);
+    let mut ignore_files = directories.map(|it| it.join(IGNORE_FILE_NAME));
+    match ignore_files.find(|it| it.is_symlink() && !it.exists()) {
+        Some(link) => Err(io::Error::other(format!(
+            "the ignore file `{}` is a dangling link, whose target a result may not create",
+            link.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
 pub(crate) fn write_error(path: &Path, error: &io::Error) -> ApiError {
     let context = format!("cannot write `{}`", path.display());
     ApiError::with_cause(ErrorCode::Failed, &context, error).hint("choose another destination")
@@ -523,6 +538,19 @@ mod tests {
             );
         }
         assert_eq!(fs::read_dir(hooks).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn target_of_a_dangling_ignore_file_is_not_created() {
+        for target in ["rules", "new/rules"] {
+            let root = tempfile::tempdir().unwrap();
+            symlink(target, root.path().join(IGNORE_FILE_NAME)).unwrap();
+            let download_dir = DownloadDir::open(root.path()).unwrap();
+
+            let failure = download_dir.put(target, b"\n", false).unwrap_err();
+            assert!(format!("{failure:?}").contains("dangling"), "{failure:?}");
+            assert!(!root.path().join(target).exists());
+        }
     }
 
     #[test]
