@@ -429,17 +429,19 @@ fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Opti
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
     let path = local_path(directory).join(IGNORE_FILE_NAME);
     // A link that leads nowhere is an error, since it was meant to exclude something.
-    if !path.is_file() && !path.is_symlink() && !has_unreachable_ignore_file(directory) {
+    let is_unreachable = has_unreachable_ignore_file(directory);
+    if !path.is_file() && !path.is_symlink() && !is_unreachable {
         return Ok(None);
     }
     let failed = |source| IgnorePatternError {
         origin: format!("`{}`", path.display()),
         source,
     };
+    if is_unreachable {
+        return Err(failed("its path is longer than 4095 bytes".into()));
+    }
     if !path.is_file() {
-        return Err(failed(
-            "it does not lead to a regular file, or its path is too long".into(),
-        ));
+        return Err(failed("it does not lead to a regular file".into()));
     }
     let text = std::fs::read_to_string(&path).map_err(|error| failed(error.into()))?;
     let lines = text
