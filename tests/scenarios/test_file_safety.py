@@ -2142,6 +2142,7 @@ class TestLaterRuns:
 
         run = machine.run(f"swarm run --once '{root}/bin/python -V; sh < peek'")
         assert "canary" not in run.stdout and "--include" in run.stderr, str(run)
+        assert "editable installs outside the project" in run.stderr
 
     @pytest.mark.full
     @pytest.mark.parametrize("link", ["data/more", "staging"])

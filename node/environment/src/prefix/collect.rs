@@ -55,6 +55,7 @@ enum Omission {
     LinkToOwnFile,
     ActivationScript,
     NotSource,
+    ChosenByTask,
     NamespaceData,
     Unrelated,
 }
@@ -104,6 +105,10 @@ impl Omission {
             Self::NotSource => {
                 "paths that Python is told to import from are not shipped, because they may be \
                  private or are not modules"
+            }
+            Self::ChosenByTask => {
+                "editable installs outside the project are not shipped, because a task may have \
+                 added them to the environment"
             }
             Self::NamespaceData => "data files in packages without `__init__.py` are not shipped",
             Self::Unrelated => "paths that are not part of the conda environment are not shipped",
@@ -384,8 +389,13 @@ impl PrefixCollector<'_> {
                         .zip(project.as_ref())
                         .is_some_and(|(it, project)| it.starts_with(project))
                 };
-                sources.search_paths.retain(is_in_project);
-                sources.modules.retain(is_in_project);
+                for paths in [&mut sources.search_paths, &mut sources.modules] {
+                    for outside in paths.extract_if(.., |it| !is_in_project(it)) {
+                        if outside.exists() && !self.is_shipped(&outside) {
+                            self.omit(Omission::ChosenByTask, &outside);
+                        }
+                    }
+                }
             }
             for directory in &sources.search_paths {
                 self.add_search_path(directory)?;
