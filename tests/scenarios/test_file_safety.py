@@ -3853,3 +3853,9 @@ class TestPlantedLinks:
 
         run = machine.run("swarm run --local cat ::: /srv/link")
         assert_failed(run, "outside the shared directory")
+
+    @pytest.mark.full
+    def test_job_does_not_start_unless_the_shared_directory_is_recorded(self, machine):
+        machine.write({"../.local/state/swarm/shares": "not a directory\n"})
+
+        assert_failed(machine.run("swarm run --once true"), "cannot record")

@@ -62,7 +62,7 @@ impl RunTarget {
             (RunTargetKind::NoNode, Vec::new())
         };
         let platforms = node_platforms(&nodes, false);
-        let shared_on_any_node = record_shared_directories(&nodes);
+        let shared_on_any_node = record_shared_directories(&nodes)?;
         nodes.retain(|node| node.state == NodeState::Alive && !node.is_volunteer());
         Ok(Self {
             kind,

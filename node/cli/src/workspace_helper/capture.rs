@@ -133,7 +133,7 @@ impl<'a> WorkspaceUploader<'a> {
             return Ok(shares.clone());
         }
         let nodes = self.node.runtime.block_on(self.node.client.nodes())?;
-        let shares = record_shared_directories(&nodes.items);
+        let shares = record_shared_directories(&nodes.items)?;
         self.shares = Some((shares.clone(), Instant::now()));
         Ok(shares)
     }

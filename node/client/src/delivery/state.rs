@@ -15,7 +15,7 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{
     DELIVERED_LINKS_DIRECTORY, DELIVERED_SCRIPTS_DIRECTORY, FORMER_PATTERNS_DIRECTORY,
-    ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY,
+    FORMER_SHARES_DIRECTORY, ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY,
 };
 use swarm_workspace::state::{
     create_state_directory, fallback_state_directory, own_state_directories,
@@ -130,6 +130,7 @@ impl LocalRunState {
         for name in [
             DELIVERED_LINKS_DIRECTORY,
             DELIVERED_SCRIPTS_DIRECTORY,
+            FORMER_SHARES_DIRECTORY,
             ON_DEMAND_DIRECTORY,
             ON_DEMAND_INODES_DIRECTORY,
         ] {

@@ -173,7 +173,7 @@ impl JobFileSubmitter {
 impl SubmitterResolver for JobFileSubmitter {
     fn shared_directories(&self) -> Result<Vec<PathBuf>, String> {
         let nodes = self.nodes().map_err(|it| self.fail(it))?;
-        Ok(record_shared_directories(nodes))
+        record_shared_directories(nodes).map_err(|it| self.fail(it))
     }
 
     fn environment(

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use swarm_api::view::{NodeListEntry, NodeState};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_environment::{NodePlatform, PackedEnvironment};
 use swarm_jobfile::{BlobContentSource, JobFileTable, JobFileValue, LocalBlobToUpload};
 use swarm_protocol::limits::DESCRIPTION_BYTES_MAX;
@@ -100,14 +101,22 @@ pub fn node_platforms(nodes: &[NodeListEntry], with_volunteers: bool) -> Vec<Nod
 }
 
 /// Returns the [`shared_directories`] of all nodes, and records them for later jobs.
-pub fn record_shared_directories(nodes: &[NodeListEntry]) -> Vec<PathBuf> {
+///
+/// # Errors
+///
+/// Fails if the record cannot be written, since later jobs would then follow the links of this one.
+pub fn record_shared_directories(nodes: &[NodeListEntry]) -> Result<Vec<PathBuf>, ApiError> {
     let directories = shared_directories(nodes);
     if !directories.is_empty() {
-        // This job does not need the record, and a delivery reports a state directory that is unusable.
-        let _may_be_unwritable = create_state_directory()
-            .and_then(|it| FileSelector::record_shared_directories(&it, &directories));
+        create_state_directory()
+            .and_then(|it| FileSelector::record_shared_directories(&it, &directories))
+            .map_err(|error| {
+                let context = "cannot record which directories the nodes share";
+                ApiError::with_cause(ErrorCode::Failed, context, &error)
+                    .hint("set `XDG_STATE_HOME` to a writable directory")
+            })?;
     }
-    directories
+    Ok(directories)
 }
 
 /// The directories that these nodes share with commands, apart from those of volunteers.

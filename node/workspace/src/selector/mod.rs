@@ -58,8 +58,6 @@ pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// The entries that make their directory a virtual environment, which is shipped whole.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
-/// A delivery of this name is recorded for a directory that a node has shared. No such file exists.
-const SHARE_MARKER: &[u8] = b".swarm-shared";
 /// What a virtual environment consists of, besides the files of its packages. After
 /// `python -m venv .`, the rest of its directory is the user's project.
 pub const VENV_CHILDREN: [&str; 9] = [
@@ -87,6 +85,8 @@ const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"
 const SHELL_SCRIPT_EXTENSIONS: [&str; 3] = ["bash", "sh", "zsh"];
 /// The subdirectory of the state directory that has the paths of the scripts and `.gitignore` files which tasks have written.
 pub const DELIVERED_SCRIPTS_DIRECTORY: &str = "scripts";
+/// The subdirectory of the state directory that has the paths of the directories which nodes have shared.
+pub const FORMER_SHARES_DIRECTORY: &str = "shares";
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
 
@@ -103,6 +103,7 @@ pub struct FileSelector {
     pattern_prefixes: PatternPrefixes,
     /// No delivery checks the links that tasks create in these.
     shared_directories: Vec<WorkspacePath>,
+    former_shares: PathRecords,
     diverted_links: DivertedLinkFinder,
 }
 
@@ -180,6 +181,7 @@ impl FileSelector {
             entry_links: Vec::new(),
             home: home.cloned(),
             shared_directories: Vec::new(),
+            former_shares: PathRecords::new(FORMER_SHARES_DIRECTORY),
             diverted_links: DivertedLinkFinder::new(working_directory, home),
         })
     }
@@ -243,11 +245,10 @@ impl FileSelector {
         state_directory: &Path,
         directories: &[PathBuf],
     ) -> std::io::Result<()> {
-        let mut records = PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY);
-        let shares = directories.iter().filter_map(|it| real_path(it));
-        for marker in shares.flat_map(|it| it.join(SHARE_MARKER)) {
-            if !records.contains(&marker) {
-                records.add(state_directory, &marker)?;
+        let mut records = PathRecords::new(FORMER_SHARES_DIRECTORY);
+        for share in directories.iter().filter_map(|it| real_path(it)) {
+            if !records.contains(&share) {
+                records.add(state_directory, &share)?;
             }
         }
         records.sync()
@@ -609,9 +610,7 @@ impl FileSelector {
             let mut left = link.ancestors().take_while(|it| !target.starts_with(it));
             left.any(|directory| {
                 self.shared_directories.contains(&directory)
-                    || directory
-                        .join(SHARE_MARKER)
-                        .is_ok_and(|it| self.delivered_scripts.contains(&it))
+                    || self.former_shares.contains(&directory)
             })
         };
         links.iter().find_map(|(link, _)| {
