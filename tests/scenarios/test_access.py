@@ -1301,6 +1301,14 @@ class TestSharedFiles:
             assert remote.read_bytes() == machine.path(f"local.{kind}").read_bytes()
             assert (remote.stat().st_blocks < 100) == (kind == "sparse")
 
+    @pytest.mark.parametrize("option", ["--dig-holes", "--punch-hole --length 2M"])
+    def test_holes_that_replace_zeros_are_delivered(self, machine, option):
+        machine.succeed("head -c 2M /dev/zero > image; echo end >> image")
+
+        machine.succeed(f"swarm run fallocate {option} ::: image")
+        assert machine.path("image").stat().st_blocks < 100
+        assert machine.path("image").read_bytes() == bytes(2 << 20) + b"end\n"
+
     @pytest.mark.parametrize("refresh", ["", "git update-index -q --refresh;"])
     def test_stale_git_index_is_reported_under_any_program(self, machine, refresh):
         machine.write(

@@ -367,7 +367,10 @@ impl<'a> WorkspaceScanner<'a> {
         match original.content {
             FileContent::Sent(hash) => {
                 let may_be_appended = is_in_place && original_len > 0 && now.len > original_len;
+                // Holes read as the zeros that they have replaced.
+                let has_new_holes = is_in_place && now.is_sparse && !original.status.is_sparse;
                 let may_be_linked = now.len == original_len
+                    && !has_new_holes
                     && (is_in_place
                         || self.write_scope(&original.path, false) == WriteScope::Result);
                 if !(may_be_appended || may_be_linked)
