@@ -3644,6 +3644,21 @@ class TestLaterRuns:
         run = machine.succeed(f"{setup}; swarm run --once ./s")
         assert "has replaced `v`" in run.stderr
 
+    @pytest.mark.parametrize("secret", ["local", "docs/diary"])
+    def test_placeholder_is_not_sent_from_behind_a_new_link(self, machine, secret):
+        machine.write({".swarmignore": "conf/local\n", f".d/{secret}": "decoy\n"})
+        machine.write({"conf/local": "canary\n", "../docs/diary": "canary\n"})
+        machine.write({"read": f"cat .d/{secret}", "plant": "rm -r .d; ln -s conf .d"})
+        machine.succeed("ln -s ../../docs conf/docs")
+        # `--detach` waits for the misses of one task.
+        gate = Gate()
+        job = machine.detach(f"'test {{}} = 1 || ({gate}; sh < read)' ::: 1 2")
+        gate.open_for(machine.start(f"swarm wait {job}"))
+        machine.succeed("swarm run 'sh -s {} < plant' ::: conf")
+
+        run = machine.run(f"swarm attach {job}")
+        assert run.exit_code != 0 and "canary" not in run.stdout, str(run)
+
     @pytest.mark.parametrize(
         "setup",
         ["ln -s ../pub q/cur; ln -s sub d/cur", "ln -s d/sub hop; ln -s ../hop q/cur"],

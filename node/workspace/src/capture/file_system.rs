@@ -233,9 +233,11 @@ impl LocalFileSystem {
         resolved.detours.iter().filter_map(follow).collect()
     }
 
-    /// Follows `path` if it is a symbolic link.
+    /// Follows the symbolic links in `path`. Even one from a workspace may lead through some, since a task
+    /// can replace a directory.
     pub(super) fn follow(&mut self, path: &WorkspacePath) -> Option<ResolvedPath> {
-        self.resolve(&path.parent()?, path.file_name()?)
+        let path = Some(path).filter(|it| !it.is_root())?;
+        self.resolve(&WorkspacePath::root(), path.as_bytes())
     }
 }
 
