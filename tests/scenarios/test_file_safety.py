@@ -3659,6 +3659,16 @@ class TestLaterRuns:
         run = machine.run(f"swarm attach {job}")
         assert run.exit_code != 0 and "canary" not in run.stdout, str(run)
 
+    @pytest.mark.parametrize("pattern", ["/passwords.py", "passwords.py"])
+    def test_bytecode_of_an_excluded_module_is_excluded(self, machine, pattern):
+        bytecode = "__pycache__/passwords.cpython-311.pyc"
+        machine.write({".swarmignore": f"{pattern}\n", bytecode: "canary\n"})
+        machine.write({"data/a": "", "plant": "mv __pycache__ data"})
+        machine.run("swarm run --once 'sh < plant'")
+
+        run = machine.run("swarm run grep -r . ::: . data")
+        assert "canary" not in run.stdout, str(run)
+
     @pytest.mark.parametrize(
         "setup",
         ["ln -s ../pub q/cur; ln -s sub d/cur", "ln -s d/sub hop; ln -s ../hop q/cur"],

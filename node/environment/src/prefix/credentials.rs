@@ -54,9 +54,7 @@ pub fn withhold_files(
                 // An entry of `sys.path` may lead through a link.
                 let location = source.canonicalize();
                 let location = location.as_ref().unwrap_or(source);
-                withholds_source(&mut selector, location, root).or_else(|| {
-                    withholds_source(&mut selector, &source_of_bytecode(location)?, root)
-                })
+                withholds_source(&mut selector, location, root)
             }
             None if source == destination => None,
             None if is_within_credential(source) && !is_within_credential(destination) => {
@@ -70,13 +68,6 @@ pub fn withhold_files(
         reason.is_none()
     });
     withheld
-}
-
-/// The module from which a file such as `__pycache__/a.cpython-311.pyc` was compiled.
-fn source_of_bytecode(path: &Path) -> Option<PathBuf> {
-    let cache = path.parent().filter(|it| it.ends_with("__pycache__"))?;
-    let (stem, _) = name_of(path).split_once('.')?;
-    Some(cache.with_file_name(format!("{stem}.py")))
 }
 
 /// Why a file that a package has at `path` is not shipped, if a task's link leads to its `source`.

@@ -245,7 +245,7 @@ impl IgnoreRules {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<Vec<WorkspacePath>, IgnorePatternError> {
-        if let Some(original) = original_of_copy(path) {
+        if let Some(original) = original_of_copy(path).or_else(|| source_of_bytecode(path)) {
             let directories = self.excluding_directories(&original, is_directory, named)?;
             if !directories.is_empty() {
                 return Ok(directories);
@@ -424,6 +424,15 @@ fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Opti
         .matched(local_path(working_directory), true)
         .is_none();
     (!matches_project || !pattern.starts_with('/')).then_some(absolute)
+}
+
+/// The module from which a file such as `__pycache__/a.cpython-311.pyc` was compiled, and whose constants it has.
+fn source_of_bytecode(path: &WorkspacePath) -> Option<WorkspacePath> {
+    let name = path.file_name().filter(|it| it.ends_with(b".pyc"))?;
+    let cache = path.parent()?;
+    let stem = name.split(|byte| *byte == b'.').next()?;
+    let source = cache.parent()?.join(&[stem, b".py"].concat()).ok();
+    source.filter(|_| cache.file_name() == Some(b"__pycache__"))
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
