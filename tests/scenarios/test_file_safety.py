@@ -3826,6 +3826,25 @@ class TestLaterRuns:
         )
 
 
+class TestClientDirectories:
+    @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "XDG_CACHE_HOME"])
+    def test_download_does_not_reach_them(self, machine, variable):
+        command = '["sh", "-c", "mkdir swarm; echo > swarm/record"]'
+        machine.write({"job.toml": f'name = "j"\n[task.t]\ncommand = {command}\n'})
+
+        run = machine.run(f"{variable}=$PWD/t swarm submit job.toml --get .")
+        assert_failed(run, "its trash or its records")
+
+    @pytest.mark.parametrize(
+        "link", [".cache/swarm/layers", ".local/state/swarm/projects"]
+    )
+    def test_task_does_not_reach_a_linked_subdirectory(self, machine, link):
+        machine.write({"thesis": "text\n", "step": "mv thesis disk/old"})
+        machine.succeed(f"mkdir -p disk $(dirname ~/{link}); ln -s $PWD/disk ~/{link}")
+
+        assert_failed(machine.run("swarm run --once 'sh < step'"), "swarm keeps")
+
+
 class TestPlantedLinks:
     # The user's machine mounts the directory, but its own node does not share it.
     nodes = (

@@ -54,7 +54,8 @@ fn durable_state_directories() -> impl Iterator<Item = PathBuf> {
         .chain([state_directory_in(Path::new("/var/tmp"))])
 }
 
-fn all_state_directories() -> Vec<PathBuf> {
+/// The directories in which the client may keep its state. They need not exist.
+pub fn all_state_directories() -> Vec<PathBuf> {
     let mut directories = Vec::from_iter(durable_state_directories());
     directories.push(fallback_state_directory());
     directories.dedup();

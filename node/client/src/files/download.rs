@@ -26,11 +26,12 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
     FileSelector, GuardedFile, IGNORE_FILE_NAME, STAGING_PREFIX, guarded_file, has_shell_extension,
-    is_ignore_file, is_reserved_name,
+    is_ignore_file, is_node_data_directory, is_reserved_name,
 };
 use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
 use super::apply::has_ignore_rules;
+use super::client_directories::{cache_locations, state_locations};
 use super::destination::{create_destination, resolve_destination};
 use super::installations::{
     directory_claimed_by, environment_extended_by, environment_marked_by, package_marked_by,
@@ -49,6 +50,8 @@ pub(crate) struct DownloadDir {
     new_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
     /// Those of them that are recorded as a whole, for later jobs.
     recorded_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
+    /// Where the client keeps its state and its cache, below this directory.
+    client_directories: Arc<[WorkspacePath]>,
 }
 
 impl DownloadDir {
@@ -68,9 +71,12 @@ impl DownloadDir {
             tree.directory(&root)?;
             let is_empty = tree.list(&root).is_ok_and(|it| it.is_empty());
             let new_directories = HashSet::from_iter(is_empty.then(|| root.clone()));
+            let mut client_directories = [state_locations(), cache_locations()].concat();
+            client_directories.retain(|it| it.starts_with(&root));
             Ok(Self {
                 new_directories: Arc::new(Mutex::new(new_directories)),
                 recorded_directories: Arc::default(),
+                client_directories: client_directories.into(),
                 tree,
                 root,
                 path: path.into(),
@@ -159,12 +165,7 @@ impl DownloadTarget {
                     "a later job would take the name `~` for your home directory",
                 ));
             }
-            let mut names = self.relative_path.iter().map(|it| it.as_encoded_bytes());
-            if names.any(|it| is_reserved_name(it) || is_state_directory_name(it)) {
-                return Err(io::Error::other(
-                    "swarm uses that name for its trash or its records",
-                ));
-            }
+            self.refuse_reserved_path(&path)?;
             self.refuse_installation_marker(&path)?;
             self.refuse_git_hook(&path)?;
             refuse_dangling_ignore_file(&path)?;
@@ -350,6 +351,26 @@ impl DownloadTarget {
             self.refuse_symlink(tree, parent)?;
         }
         Ok(())
+    }
+
+    /// Fails if the client or a node would trust a file at `path`, or delete it.
+    fn refuse_reserved_path(&self, path: &WorkspacePath) -> io::Result<()> {
+        let DownloadDir {
+            root,
+            client_directories,
+            ..
+        } = &self.directory;
+        let mut names = self.relative_path.iter().map(|it| it.as_encoded_bytes());
+        let mut directories = path.ancestors().skip(1).take_while(|it| it != root);
+        let is_reserved = names.any(|it| is_reserved_name(it) || is_state_directory_name(it))
+            || client_directories.iter().any(|it| path.starts_with(it))
+            || directories.any(|it| is_node_data_directory(&it));
+        match is_reserved {
+            true => Err(io::Error::other(
+                "swarm uses that name for its trash or its records",
+            )),
+            false => Ok(()),
+        }
     }
 
     /// Fails if a file or its new parents would turn one of the user's directories into an installation.

@@ -6,6 +6,7 @@
 
 pub mod apply;
 mod attributes;
+mod client_directories;
 mod compound;
 pub(crate) mod destination;
 pub(crate) mod download;

@@ -19,11 +19,9 @@ use swarm_protocol::workspace::{
 };
 use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
-    is_ignore_file, is_node_data_directory, is_reserved_name, links_on_the_way,
+    is_ignore_file, is_node_data_directory, is_reserved_name,
 };
-use swarm_workspace::state::{
-    TEMPORARY_DIRECTORY_PREFIX, is_state_directory_name, persistent_cache_path,
-};
+use swarm_workspace::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory_name};
 
 use super::overwrite::{has_open_companion, has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
@@ -31,11 +29,11 @@ use super::unsent_state::find_removal_by_unsent_state;
 use super::validate::AcceptedChange;
 use super::version::{ClaimedEffect, PathClaim};
 use super::{ChangeApplier, TaskChanges};
+use crate::files::client_directories::{cache_locations, locations_of};
 use crate::files::compound::{
     database_companions, database_of_journal, is_hot_journal, journal_of_index,
 };
-use crate::files::on_demand::real_location;
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, to_workspace_path};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// What the checks of all results of a run have in common.
 pub(super) struct PolicyContext {
@@ -76,8 +74,6 @@ struct ResultPolicy<'a> {
 
 impl PolicyContext {
     pub(super) fn new(manifest: &WorkspaceManifest, trash: &Path) -> Self {
-        let state_directory = trash.parent().and_then(|it| it.canonicalize().ok());
-        let links = links_on_the_way(trash).into_iter().map(|(link, _)| link);
         let listed = manifest
             .entries
             .keys()
@@ -93,15 +89,8 @@ impl PolicyContext {
         let candidates = Vec::from_iter(listed.chain(unlisted));
         Self {
             ignore_file_paths: candidates.iter().flat_map(|it| it.canonicalize()).collect(),
-            reserved_paths: links
-                .chain(state_directory.and_then(|it| to_workspace_path(&it).ok()))
-                .collect(),
-            cache_paths: persistent_cache_path().map_or_else(Vec::new, |cache| {
-                let links = links_on_the_way(&cache).into_iter().map(|(link, _)| link);
-                links
-                    .chain(to_workspace_path(&real_location(&cache)))
-                    .collect()
-            }),
+            reserved_paths: trash.parent().map_or_else(Vec::new, locations_of),
+            cache_paths: cache_locations(),
             linkable_directories: Mutex::default(),
             ignore_files: candidates
                 .iter()
