@@ -1224,13 +1224,12 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert machine.succeed("./sql a 'select a from t'").stdout == "7\n", messages
 
     @pytest.mark.usefixtures("database")
-    @pytest.mark.parametrize("command", ["mv", "ln"])
-    def test_database_and_log_with_new_names_survive_a_query(self, machine, command):
+    def test_database_and_log_with_new_names_survive_a_query(self, machine):
         machine.succeed(
             "./sql a 'insert into t values (7)' crash; mkdir r; cp a a-wal .."
         )
 
-        machine.succeed(f"swarm run --once {command} a a-shm a-wal r/")
+        machine.succeed("swarm run --once mv a a-shm a-wal r/")
         machine.succeed("./sql r/a 'select a from t'")
         messages = machine.run("swarm undo").stderr
         for kept, name in re.findall(r"original is `(\S+/(a|a-wal)\.\w+)`", messages):
@@ -3824,6 +3823,102 @@ class TestLaterRuns:
         assert (
             "sending" in machine.succeed("swarm run --progress wc -c ::: large").stderr
         )
+
+
+class TestPlantedJournals:
+    """The next query applies a rollback journal, whoever has written it."""
+
+    SIGNATURE = bytes.fromhex("d9d505f920a163d7")
+    # It rolls a database back to no pages.
+    JOURNAL = (SIGNATURE + struct.pack(">5I", 0, 0, 0, 512, 4096)).ljust(1024, b"\0")
+
+    @pytest.fixture(autouse=True)
+    def database(self, machine):
+        machine.write({"t/db": "rows\n", "hot": "", ".gitignore": "db\n"})
+        machine.path("hot").write_bytes(self.JOURNAL)
+
+    def run_script(self, machine, script):
+        machine.write({"step": script})
+        return machine.run("swarm run --once 'sh < step'")
+
+    def download(self, machine, script):
+        job = f'name = "j"\n[task.t]\ncommand = ["sh", "-c", "{script}"]\n'
+        machine.write({"job.toml": job + 'inputs.hot = { file = "hot" }\n'})
+        return machine.run("swarm submit job.toml --get .")
+
+    def test_database_is_kept_if_its_journal_replaces_a_directory(self, machine):
+        machine.make_directory("t/db-journal")
+
+        script = "rmdir t/db-journal; cp hot t/db-journal"
+        assert_succeeded(self.run_script(machine, script))
+        machine.succeed("grep -rx rows ~/.local/state/swarm/trash")
+
+    @pytest.mark.parametrize(
+        "setup, script",
+        [
+            ("touch x", "ln x t/db-journal"),
+            ("touch x", "ln -s ../x t/db-journal"),
+            ("touch t/db-wal", "ln t/db-wal x"),
+            ("touch x; ln x new-journal", "mv t/db new"),
+        ],
+    )
+    def test_journal_gets_no_second_name(self, machine, setup, script):
+        machine.succeed(setup)
+
+        assert_failed(self.run_script(machine, script), "several names")
+
+    @pytest.mark.parametrize(
+        "script",
+        [
+            "cat hot end > t/db-journal",
+            "cat hot end > new-journal; echo > new",
+            "tail -c 4 end >> half-journal",
+            "mv whole t/db-journal",
+        ],
+    )
+    def test_journal_names_no_file_for_deletion(self, machine, script):
+        machine.write({"end": ""})
+        machine.path("end").write_bytes(self.SIGNATURE)
+        machine.succeed("head -c 4 end | cat hot - > half-journal; cat hot end > whole")
+        before = machine.succeed("cksum *-journal; find").stdout
+
+        assert_failed(self.run_script(machine, script), "super-journal")
+        assert machine.succeed("rm step; cksum *-journal; find").stdout == before
+
+    def test_database_is_not_changed_through_another_name(self, machine):
+        machine.write({"t/db": "SQLite format 3\0rows"})
+        machine.succeed("ln t/db x")
+
+        assert_failed(self.run_script(machine, "echo > x"), "several names")
+
+    def test_open_database_gets_no_journal(self, machine):
+        machine.write({"step": "cp hot t/db-journal"})
+
+        assert_failed(machine.run("swarm run --once 'sh < step' 7<> t/db"), "`t/db`")
+
+    def test_database_gets_no_second_journal(self, machine):
+        machine.write({"t/db-wal": ""})
+        machine.path("t/db-wal").write_bytes(bytes.fromhex("377f0682") + b"rows")
+
+        assert_failed(self.run_script(machine, "cp hot t/db-journal"), "`t/db-wal`")
+
+    def test_database_is_copied_if_it_moves_to_a_growing_journal(self, machine):
+        machine.succeed("cp hot new-journal")
+
+        script = "mv t/db new; echo >> new-journal"
+        assert_succeeded(self.run_script(machine, script))
+        machine.succeed(": > new; grep -rx rows ~/.local/state/swarm/trash")
+
+    def test_download_adds_no_journal_to_a_database_of_the_user(self, machine):
+        run = self.download(machine, "cp /in/hot db-journal")
+        assert_failed(run, "existing database")
+        assert os.listdir(machine.path("t")) == ["db"]
+
+        assert_succeeded(self.download(machine, "cp /in/hot own-wal; echo > own"))
+
+    def test_download_names_no_file_for_deletion(self, machine):
+        run = self.download(machine, "head -c 8 /in/hot | cat /in/hot - > own-journal")
+        assert_failed(run, "super-journal")
 
 
 class TestClientDirectories:

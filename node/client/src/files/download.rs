@@ -32,6 +32,7 @@ use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
 use super::apply::has_ignore_rules;
 use super::client_directories::{cache_locations, state_locations};
+use super::compound::{database_of_journal, names_super_journal};
 use super::destination::{create_destination, resolve_destination};
 use super::installations::{
     directory_claimed_by, environment_extended_by, environment_marked_by, package_marked_by,
@@ -50,6 +51,8 @@ pub(crate) struct DownloadDir {
     new_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
     /// Those of them that are recorded as a whole, for later jobs.
     recorded_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
+    /// The files in other directories that are known to have the job's content.
+    downloaded_files: Arc<Mutex<HashSet<WorkspacePath>>>,
     /// Where the client keeps its state and its cache, below this directory.
     client_directories: Arc<[WorkspacePath]>,
 }
@@ -76,6 +79,7 @@ impl DownloadDir {
             Ok(Self {
                 new_directories: Arc::new(Mutex::new(new_directories)),
                 recorded_directories: Arc::default(),
+                downloaded_files: Arc::default(),
                 client_directories: client_directories.into(),
                 tree,
                 root,
@@ -141,6 +145,7 @@ impl DownloadTarget {
             let read = file.and_then(|file| hasher.update_reader(file).map(drop));
             read.map_err(|error| self.write_error(&error))?;
             if hasher.finalize().as_bytes() == self.hash.as_bytes() {
+                self.note_downloaded();
                 return Ok(true);
             }
         }
@@ -231,7 +236,12 @@ impl DownloadTarget {
                     ));
                 }
             }
+            if let Err(refusal) = self.refuse_journal(&path, &partial, replace) {
+                self.tree().remove_file(&partial)?;
+                return Err(refusal);
+            }
             self.record_for_later_jobs(&path, mode & 0o111 != 0)?;
+            self.note_downloaded();
             match replace {
                 true => self.tree().replace(&partial, &path),
                 false => self.tree().rename(&partial, &path),
@@ -353,6 +363,20 @@ impl DownloadTarget {
         Ok(())
     }
 
+    fn note_downloaded(&self) {
+        if let Ok((path, _)) = self.paths()
+            && !self.is_downloaded(&path)
+        {
+            self.directory.downloaded_files.lock().insert(path);
+        }
+    }
+
+    /// Whether a file at `path` can only be one of the job's.
+    fn is_downloaded(&self, path: &WorkspacePath) -> bool {
+        let is_new = |it: WorkspacePath| self.directory.new_directories.lock().contains(&it);
+        path.parent().is_some_and(is_new) || self.directory.downloaded_files.lock().contains(path)
+    }
+
     /// Fails if the client or a node would trust a file at `path`, or delete it.
     fn refuse_reserved_path(&self, path: &WorkspacePath) -> io::Result<()> {
         let DownloadDir {
@@ -370,6 +394,29 @@ impl DownloadTarget {
                 "swarm uses that name for its trash or its records",
             )),
             false => Ok(()),
+        }
+    }
+
+    /// Fails if the next query would change another file because of the journal at `partial`. With `replace`,
+    /// the user accepts that for its database.
+    fn refuse_journal(
+        &self,
+        path: &WorkspacePath,
+        partial: &WorkspacePath,
+        replace: bool,
+    ) -> io::Result<()> {
+        if names_super_journal(path, &[partial]) {
+            return Err(io::Error::other(
+                "SQLite would delete the file that this journal names as its super-journal",
+            ));
+        }
+        let is_users_own =
+            |it: &WorkspacePath| as_std_path(it).is_file() && !self.is_downloaded(it);
+        match database_of_journal(path).filter(|it| !replace && self.len > 0 && is_users_own(it)) {
+            Some(database) => Err(io::Error::other(format!(
+                "as a journal, it would change the existing database `{database}`"
+            ))),
+            None => Ok(()),
         }
     }
 

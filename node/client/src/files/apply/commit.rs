@@ -191,9 +191,12 @@ impl TaskPlan {
         }
     }
 
+    pub(super) fn all_placements(&self) -> impl Iterator<Item = &PlacementStep> + Clone {
+        self.placements.iter().chain(&self.late_placements)
+    }
+
     pub(super) fn staged_files(&self) -> impl Iterator<Item = &WorkspacePath> {
-        let placements = self.placements.iter().chain(&self.late_placements);
-        placements
+        self.all_placements()
             .map(|step| &step.staged)
             .chain(self.copied_files())
     }
@@ -241,8 +244,7 @@ impl TaskPlan {
             | PreparationStep::MakeWritable(MetadataStep { path, .. })
             | PreparationStep::Evict(RemovalStep { path, .. }) => path,
         });
-        let placements = self.placements.iter().chain(&self.late_placements);
-        prepared.chain(placements.map(|step| &step.path))
+        prepared.chain(self.all_placements().map(|step| &step.path))
     }
 }
 

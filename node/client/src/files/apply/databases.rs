@@ -11,7 +11,7 @@ use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::compound::{
-    database_companions, database_of_journal, is_hot_journal, journal_of_index,
+    database_companions, database_of_journal, is_hot_journal, journal_of_index, names_super_journal,
 };
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{OriginalFate, RecordedChange};
@@ -36,20 +36,34 @@ impl TaskPlan {
             .collect()
     }
 
+    /// A rollback journal that would [name a super-journal](names_super_journal).
+    pub(super) fn find_journal_with_super_journal(&self) -> Option<&WorkspacePath> {
+        let placed = self.all_placements().map(|step| (&step.path, &step.staged));
+        let overwritten = self
+            .overwrites
+            .iter()
+            .map(|step| (&step.path, &step.staged));
+        let mut written = placed.chain(overwritten);
+        let found = written.find(|(path, staged)| names_super_journal(path, &[staged]));
+        found.map(|(path, _)| path).or_else(|| {
+            let mut appends = self.appends.iter();
+            let step = appends.find(|it| names_super_journal(&it.path, &[&it.path, &it.staged]));
+            step.map(|it| &it.path)
+        })
+    }
+
     fn rewritten_paths(&self) -> BTreeSet<&WorkspacePath> {
-        let placed = self.placements.iter().map(|step| &step.path);
+        let placed = self.all_placements().map(|step| &step.path);
         let overwritten = self.overwrites.iter().map(|step| &step.path);
         placed.chain(overwritten).collect()
     }
 
-    /// The files that get a new name as a journal or its index, or as the database beside a new journal.
+    /// The files that get a new name as a journal or its index, or as the database beside a journal that changes.
     pub(super) fn linked_databases(&self) -> Vec<&WorkspacePath> {
-        let databases = BTreeSet::from_iter(
-            self.placements
-                .iter()
-                .filter_map(|step| database_of_journal(&step.path)),
-        );
-        let placed = self.placements.iter().filter(|step| {
+        let appended = self.appends.iter().map(|step| &step.path);
+        let written = self.rewritten_paths().into_iter().chain(appended);
+        let databases = BTreeSet::from_iter(written.filter_map(database_of_journal));
+        let placed = self.all_placements().filter(|step| {
             databases.contains(&step.path)
                 || database_of_journal(&step.path).is_some()
                 || journal_of_index(&step.path).is_some()
@@ -95,10 +109,7 @@ impl ChangeApplier {
         context: &PlanContext<'_>,
         plan: &TaskPlan,
     ) -> Result<(), ApplyError> {
-        let placed = plan
-            .placements
-            .iter()
-            .map(|step| (&step.path, &step.staged));
+        let placed = plan.all_placements().map(|step| (&step.path, &step.staged));
         let overwritten = plan
             .overwrites
             .iter()

@@ -139,6 +139,12 @@ pub(super) enum Refusal {
     RenamedCache,
     #[error("this file system takes it for another name, such as one in another case")]
     AmbiguousName,
+    #[error(
+        "a database or its journal would have several names, and could change without the other"
+    )]
+    AliasOfJournal,
+    #[error("SQLite would delete the file that this journal names as its super-journal")]
+    SuperJournal,
 }
 
 impl ApplyProblem {
@@ -212,6 +218,10 @@ impl ApplyProblem {
                 "write `$HOME`, or use `os.path.expanduser` in Python"
             }
             ProblemKind::Refused(Refusal::ForgedInstallation) => "install into a new directory",
+            ProblemKind::Refused(Refusal::AliasOfJournal) => "use a copy instead of a link",
+            ProblemKind::Refused(Refusal::SuperJournal) => {
+                "have the task finish its transaction, or open the database once more"
+            }
             ProblemKind::Refused(Refusal::LinkInPattern) => {
                 "write the pattern for the link's target instead"
             }

@@ -25,7 +25,7 @@ use swarm_workspace::selector::{is_ignore_file, is_reserved_name};
 use self::directories::DirectoryPlace;
 use super::commit::{MetadataStep, ObsoleteFile, PreparationStep, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
-use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
+use super::problem::{ConflictCause, ConflictResolution, ProblemKind, Refusal};
 use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
@@ -138,8 +138,10 @@ impl ChangeApplier {
                 .flatten()
                 .any(|it| is_hot_journal(&it.target) || creates_journal(it))
         };
-        let is_withdrawn =
-            !planner.plan.problems.is_empty() && (planner.renames_files() || changes_journal());
+        let is_withdrawn = !planner.plan.problems.is_empty()
+            && (planner.renames_files()
+                || changes_journal()
+                || planner.plan.find_journal_with_super_journal().is_some());
         if planned.is_err() || is_withdrawn {
             planner
                 .applier
@@ -307,6 +309,11 @@ impl TaskPlanner<'_> {
             && let Some(path) = self.applier.find_stale_read(self.result)
         {
             let problem = self.applier.layout.problem(&path, ProblemKind::StaleRead);
+            self.plan.problems.push(problem);
+        }
+        if let Some(journal) = self.plan.find_journal_with_super_journal() {
+            let refusal = ProblemKind::Refused(Refusal::SuperJournal);
+            let problem = self.applier.layout.problem(journal, refusal);
             self.plan.problems.push(problem);
         }
         self.plan_write_permissions();

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
-    DirectoryListing, EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
-    WorkspaceTask,
+    DirectoryListing, EntryKind, FileChange, FileChangeKind, WorkspaceEntry, WorkspaceManifest,
+    WorkspacePath, WorkspaceTask,
 };
 use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
@@ -31,7 +31,7 @@ use super::version::{ClaimedEffect, PathClaim};
 use super::{ChangeApplier, TaskChanges};
 use crate::files::client_directories::{cache_locations, locations_of};
 use crate::files::compound::{
-    database_companions, database_of_journal, is_hot_journal, journal_of_index,
+    database_companions, database_of_journal, is_database, is_hot_journal, journal_of_index,
 };
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
@@ -311,6 +311,7 @@ impl ResultPolicy<'_> {
             return Err(Refusal::TildeAsName);
         }
         self.check_new_mode(accepted.change)?;
+        self.check_journal_alias(accepted)?;
         self.check_exposure(accepted)
     }
 
@@ -377,6 +378,37 @@ impl ResultPolicy<'_> {
             && !(self.is_redirected || self.is_removed(source) || self.is_named(source));
         match is_exposed {
             true => Err(Refusal::AliasOfGitFile),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that a database and its journal change only under their own names, by which the other
+    /// checks and the trash find the rest.
+    fn check_journal_alias(&self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
+        let has_database = |journal: &WorkspacePath| {
+            database_of_journal(journal).is_some_and(|it| {
+                as_std_path(&it).is_file()
+                    || matches!(self.changes.get(&it), Some(FileChangeKind::Link { .. }))
+            })
+        };
+        let path = &accepted.target;
+        let is_aliased = match &accepted.change.kind {
+            FileChangeKind::Symlink { .. } => has_database(path),
+            FileChangeKind::Link { source } if !self.is_redirected => {
+                let mut journals = database_companions(path).into_iter();
+                let joins_alias = database_of_journal(path).is_none()
+                    && journals.any(|it| has_other_name(&it) && !self.is_removed(&it));
+                joins_alias
+                    || (!self.is_renamed(source) && (has_database(path) || has_database(source)))
+            }
+            FileChangeKind::Append { .. }
+            | FileChangeKind::Write {
+                keeps_inode: true, ..
+            } => !self.is_redirected && has_other_name(path) && is_database(path),
+            _ => false,
+        };
+        match is_aliased {
+            true => Err(Refusal::AliasOfJournal),
             false => Ok(()),
         }
     }
@@ -460,7 +492,18 @@ impl ResultPolicy<'_> {
     ) -> Option<WorkspacePath> {
         let path = &accepted.target;
         let is_file = |it: &WorkspacePath| as_std_path(it).is_file();
+        let written_database = database_of_journal(path).filter(|_| adds_content(accepted.change));
+        // The journal would take effect after that program's next transactions, which the trash lacks.
+        if written_database.is_some() && has_open_companion(path) {
+            return written_database;
+        }
+        // SQLite may delete one journal when it applies another.
+        let other_journal = written_database.and_then(|database| {
+            let mut journals = database_companions(&database).into_iter();
+            journals.find(|it| it != path && is_hot_journal(it))
+        });
         let companion = match accepted.change.kind {
+            _ if other_journal.is_some() => other_journal,
             FileChangeKind::Remove => database_of_journal(path)
                 .filter(|it| is_file(it) && is_hot_journal(path))
                 .or_else(|| journal_of_index(path).filter(is_hot_journal)),
@@ -586,6 +629,17 @@ impl ResultPolicy<'_> {
     fn local_status(&mut self, path: &WorkspacePath) -> Option<FileStatus> {
         self.tree.status(path).ok()?
     }
+}
+
+/// Whether a change puts any bytes at its path.
+fn adds_content(change: &FileChange) -> bool {
+    change.content_len() > 0 || matches!(change.kind, FileChangeKind::Link { .. })
+}
+
+/// Whether a local path is a symbolic link, or one of several hard links.
+fn has_other_name(path: &WorkspacePath) -> bool {
+    let metadata = as_std_path(path).symlink_metadata();
+    metadata.is_ok_and(|it| it.is_symlink() || (it.is_file() && it.nlink() > 1))
 }
 
 /// Whether a file is an ignore file, or one above it links to it.
