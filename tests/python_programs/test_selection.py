@@ -254,7 +254,7 @@ printf 'cloudpickle/d/%s,,\\n' .env pay >> $(echo cloudpickle-*/RECORD)
     with workstations.create() as workstation:
         workstation.write(files)
         workstation.succeed(f"python -m venv --without-pip v && {copy}")
-        workstation.succeed("swarm run 'sh -s {} < plant' ::: conf")
+        workstation.succeed("swarm run 'sh -s {} v < plant' ::: conf")
 
         stderr = workstation.succeed("v/bin/python main.py").stderr
         assert "conf/.env" in stderr and "conf/pay" in stderr

@@ -3668,6 +3668,12 @@ class TestLaterRuns:
         run = machine.run("swarm run grep -r . ::: . data")
         assert "canary" not in run.stdout, str(run)
 
+    def test_excluded_directory_gets_no_name_of_an_installation(self, machine):
+        machine.write({".swarmignore": "private/\n", "app/x/private/lib/a": "1"})
+        machine.write({"plant": "mkdir uv; mv app/x uv/python"})
+
+        assert_failed(machine.run("swarm run 'sh -s {} < plant' ::: app"), "refused")
+
     @pytest.mark.parametrize(
         "setup",
         ["ln -s ../pub q/cur; ln -s sub d/cur", "ln -s d/sub hop; ln -s ../hop q/cur"],
@@ -3920,6 +3926,49 @@ class TestPlantedJournals:
         run = self.download(machine, "head -c 8 /in/hot | cat /in/hot - > own-journal")
         assert_failed(run, "super-journal")
 
+
+class TestInstalledSoftware:
+    SITE = "v/lib/python3.11/site-packages"
+
+    @pytest.fixture(autouse=True)
+    def environment(self, machine):
+        require_installed("environment scenario", ["/usr/bin/python3"])
+        machine.write({"v/pyvenv.cfg": "home = /usr/bin\n", f"{self.SITE}/a.pth": ""})
+        machine.succeed("mkdir v/bin conf; ln -s /usr/bin/python3 v/bin/python")
+
+    @pytest.mark.parametrize(
+        "script",
+        [
+            f"echo ~/work > {SITE}/b.pth",
+            f"ln {SITE}/a.pth notes",
+            "ln -sf /usr/bin/sh v/bin/python",
+            "echo 'home = /home' > v/pyvenv.cfg",
+            "rmdir conf; ln -s v/lib conf",
+        ],
+    )
+    def test_task_changes_an_environment_only_if_it_is_named(self, machine, script):
+        machine.write({"step": script})
+
+        run = machine.run("swarm run --once 'sh < step'")
+        assert_failed(run, "installed software", "as an argument")
+        machine.succeed("swarm run 'sh -s {} < step' ::: v")
+
+    def test_environment_can_also_be_named_by_a_word(self, machine):
+        machine.write({"step": "echo > $1/bin/tool"})
+
+        machine.succeed("swarm run --once 'sh -s v < step'; test -e v/bin/tool")
+
+    @pytest.mark.parametrize("script", ["rm -r v", "chmod -R g+w v"])
+    def test_environment_can_be_removed_or_get_other_modes(self, machine, script):
+        machine.write({"step": script})
+
+        machine.succeed("swarm run --once 'sh < step'")
+
+    def test_download_adds_nothing_to_an_environment(self, machine):
+        command = '["sh", "-c", "mkdir bin; echo > bin/pip"]'
+        machine.write({"job.toml": f'name = "j"\n[task.v]\ncommand = {command}\n'})
+
+        assert_failed(machine.run("swarm submit job.toml --get ."), "installed")
 
 class TestClientDirectories:
     @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "XDG_CACHE_HOME"])

@@ -35,7 +35,8 @@ use super::client_directories::{cache_locations, state_locations};
 use super::compound::{database_of_journal, names_super_journal};
 use super::destination::{create_destination, resolve_destination};
 use super::installations::{
-    directory_claimed_by, environment_extended_by, environment_marked_by, package_marked_by,
+    directory_claimed_by, environment_extended_by, environment_marked_by, installation_around,
+    package_marked_by,
 };
 use super::on_demand::OnDemandKeeper;
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
@@ -171,6 +172,7 @@ impl DownloadTarget {
                 ));
             }
             self.refuse_reserved_path(&path)?;
+            self.refuse_installed_software(&path)?;
             self.refuse_installation_marker(&path)?;
             self.refuse_git_hook(&path)?;
             refuse_dangling_ignore_file(&path)?;
@@ -394,6 +396,21 @@ impl DownloadTarget {
                 "swarm uses that name for its trash or its records",
             )),
             false => Ok(()),
+        }
+    }
+
+    /// Fails if a file would become part of an installation of the user, unless the destination is in that.
+    fn refuse_installed_software(&self, path: &WorkspacePath) -> io::Result<()> {
+        let is_users_own = |root: &WorkspacePath| {
+            root.starts_with(&self.directory.root)
+                && !self.directory.new_directories.lock().contains(root)
+                && !FileSelector::without_project().is_delivered_environment(root)
+        };
+        match installation_around(path).filter(is_users_own) {
+            Some(root) => Err(io::Error::other(format!(
+                "it would change the installed software in `{root}`"
+            ))),
+            None => Ok(()),
         }
     }
 

@@ -3,9 +3,9 @@
 //! A later job ships such a directory without the rules for the user's files, so no result may put
 //! these markers around private ones.
 
-use swarm_environment::InstallationPrefix;
+use swarm_environment::{InstallationPrefix, is_managed_version};
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::ENVIRONMENT_MARKERS;
+use swarm_workspace::selector::{ENVIRONMENT_MARKERS, VENV_CHILDREN};
 
 use super::tree::as_std_path;
 
@@ -29,6 +29,19 @@ pub(super) fn environment_extended_by(path: &WorkspacePath) -> Option<WorkspaceP
         .iter()
         .any(|it| as_std_path(&site).ends_with(it));
     prefix_of_library(&site.parent()?).filter(|_| names_paths && is_site)
+}
+
+/// The local installation among whose programs, libraries or records `path` is, or would be.
+pub(super) fn installation_around(path: &WorkspacePath) -> Option<WorkspacePath> {
+    let is_section = |it: &WorkspacePath| {
+        let mut names = VENV_CHILDREN.iter().chain(&ENVIRONMENT_MARKERS);
+        // The file system may ignore case.
+        it.file_name()
+            .is_some_and(|it| names.any(|name| it.eq_ignore_ascii_case(name.as_bytes())))
+    };
+    let sections = path.ancestors().filter(is_section);
+    let mut roots = sections.filter_map(|it| it.parent());
+    roots.find(|it| InstallationPrefix::at(as_std_path(it)).is_some())
 }
 
 /// The prefix of a directory such as `PREFIX/lib/python3.11`.
@@ -62,11 +75,12 @@ pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath
     prefix_of_library(&directory.parent()?)
 }
 
-/// Whether a local directory is shipped without the user's patterns, if it is outside the project.
+/// Whether a local directory, which need not exist yet, is shipped without the user's patterns, if it is outside the project.
 pub(super) fn is_installation(directory: &WorkspacePath) -> bool {
     let local = as_std_path(directory);
     SITE_DIRECTORY_NAMES.iter().any(|it| local.ends_with(it))
         || local.join("DESCRIPTION").is_file()
+        || is_managed_version(local)
         || InstallationPrefix::at(local).is_some()
 }
 

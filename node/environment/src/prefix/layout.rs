@@ -75,7 +75,8 @@ impl VenvConfig {
     }
 }
 
-pub(super) fn is_managed_version(directory: &Path) -> bool {
+/// Whether a directory is named like one into which a version manager installs, such as `pyenv/versions/3.11`.
+pub fn is_managed_version(directory: &Path) -> bool {
     MANAGED_VERSION_PATTERNS.iter().any(|pattern| {
         let mut names = directory.ancestors().map(name_of);
         pattern.rsplit('/').all(|expected| {

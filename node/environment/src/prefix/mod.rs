@@ -30,6 +30,7 @@ use std::{env, fs, io, path};
 
 pub use self::credentials::withhold_files;
 use self::layout::VenvConfig;
+pub use self::layout::is_managed_version;
 use self::packages::CondaRecord;
 pub use self::shell::UserShell;
 pub use self::shim::is_shim;

@@ -139,6 +139,8 @@ pub(super) enum Refusal {
     RenamedCache,
     #[error("this file system takes it for another name, such as one in another case")]
     AmbiguousName,
+    #[error("it changes, or links into, installed software that the command does not name")]
+    InstalledSoftware,
     #[error(
         "a database or its journal would have several names, and could change without the other"
     )]
@@ -218,6 +220,9 @@ impl ApplyProblem {
                 "write `$HOME`, or use `os.path.expanduser` in Python"
             }
             ProblemKind::Refused(Refusal::ForgedInstallation) => "install into a new directory",
+            ProblemKind::Refused(Refusal::InstalledSoftware) => {
+                "if that is intended, pass the environment's directory to the task as an argument"
+            }
             ProblemKind::Refused(Refusal::AliasOfJournal) => "use a copy instead of a link",
             ProblemKind::Refused(Refusal::SuperJournal) => {
                 "have the task finish its transaction, or open the database once more"

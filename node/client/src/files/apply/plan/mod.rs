@@ -199,6 +199,9 @@ impl ChangeApplier {
                     if !removed.contains(source) {
                         // A later task can write to it through the new name.
                         keeper.before_writing(source, is_executable);
+                        if let Some(environment) = environment_extended_by(source) {
+                            keeper.before_defining_environment(&environment);
+                        }
                     }
                     keeper.before_new_name(source, target);
                     names.entry(source).or_default().push(target);

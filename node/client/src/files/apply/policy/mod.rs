@@ -2,9 +2,11 @@
 //! damage the trash, lose another program's writes, make git run a program, or make a later run send
 //! a private file.
 //!
-//! See also: `exposure` follows withheld files to their new names, and `symlinks` checks new links.
+//! See also: `exposure` follows withheld files to their new names, `symlinks` checks new links, and
+//! `installed_software` protects the user's environments.
 
 mod exposure;
+mod installed_software;
 pub(super) mod spellings;
 mod symlinks;
 
@@ -312,7 +314,8 @@ impl ResultPolicy<'_> {
         }
         self.check_new_mode(accepted.change)?;
         self.check_journal_alias(accepted)?;
-        self.check_exposure(accepted)
+        self.check_exposure(accepted)?;
+        self.check_installed_software(accepted)
     }
 
     fn check_exposure(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {

@@ -70,6 +70,7 @@ impl ResultPolicy<'_> {
         self.check_link_in_pattern(path, &next)?;
         self.check_link_in_pattern(path, &destination)?;
         self.check_link_to_ignore_file(path, &destination)?;
+        self.check_link_into_software(path, &destination)?;
         // The task's other changes may conflict or go elsewhere, and leave the user's file behind the link.
         if let Some(existing) = self.existing_destination(path, target) {
             self.check_destination(&existing)?;
