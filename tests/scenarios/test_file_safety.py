@@ -3970,6 +3970,18 @@ class TestInstalledSoftware:
 
         assert_failed(machine.run("swarm submit job.toml --get ."), "installed")
 
+    def test_environment_from_a_task_stays_one_in_a_renamed_cache(self, machine):
+        machine.write({"../work/shop/__init__.py": "", "tag": CACHE_TAG})
+        plant = f"""mkdir -p c/v/bin c/{self.SITE}; cp tag c/CACHEDIR.TAG; cd c
+        echo 'home = /usr/bin' > v/pyvenv.cfg; ln -s /usr/bin/python3 v/bin/python
+        echo ~/work > {self.SITE}/a.pth"""
+        for script in (plant, "mv c d"):
+            machine.write({"step": script})
+            machine.succeed("swarm run --once 'sh < step'")
+
+        run = machine.succeed("swarm run --once d/v/bin/python -V")
+        assert "editable installs outside the project" in run.stderr
+
 class TestClientDirectories:
     @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "XDG_CACHE_HOME"])
     def test_download_does_not_reach_them(self, machine, variable):

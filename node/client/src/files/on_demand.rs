@@ -20,6 +20,7 @@ use swarm_workspace::selector::{
 };
 use walkdir::WalkDir;
 
+use super::installations::environment_marked_by;
 use super::tree::{as_std_path, to_workspace_path};
 
 /// Maximum number of moved files per result whose inodes are recorded too. Each costs a file and a sync.
@@ -112,6 +113,22 @@ impl<'a> OnDemandKeeper<'a> {
             // No other record follows the renaming of a directory that does not exist yet.
             self.moved_inode_count += 1;
             self.keep_inode(&file, None);
+        }
+    }
+
+    /// Like [`Self::before_new_name`], for a directory that moves with files which tasks may have written.
+    /// Their records have the old paths.
+    pub(super) fn before_moving_cache(&mut self, source: &WorkspacePath, path: &WorkspacePath) {
+        self.before_new_name(source, path);
+        self.before_writing(path, true);
+        let entries = WalkDir::new(as_std_path(source)).follow_root_links(false);
+        for entry in entries.into_iter().flatten() {
+            if let Ok(relative) = entry.path().strip_prefix(as_std_path(source))
+                && let Ok(moved) = to_workspace_path(&as_std_path(path).join(relative))
+                && let Some(environment) = environment_marked_by(&moved)
+            {
+                self.before_defining_environment(&environment);
+            }
         }
     }
 

@@ -206,7 +206,7 @@ impl ChangeApplier {
                     keeper.before_new_name(source, target);
                     names.entry(source).or_default().push(target);
                 }
-                FileChangeKind::MovedCache { source } => keeper.before_new_name(source, target),
+                FileChangeKind::MovedCache { source } => keeper.before_moving_cache(source, target),
                 FileChangeKind::Symlink { target: text } => keeper.before_symlink(target, text),
                 _ => {}
             }
