@@ -3970,6 +3970,15 @@ class TestInstalledSoftware:
 
         assert_failed(machine.run("swarm submit job.toml --get ."), "installed")
 
+    def test_script_from_a_task_ships_no_environment_outside(self, machine):
+        machine.write({"run": "#!/bin/sh\n", f"{self.SITE}/private": "canary\n"})
+        path = f"{HOME}/v/bin/python"
+        machine.write({"plant": f"echo 'false && {path}; ls {HOME}/v' >> run"})
+        machine.succeed("mv v ..; swarm run --once 'sh < plant'")
+
+        run = machine.run("swarm run --once ./run")
+        assert f"`{HOME}/v` is not shipped" in run.stderr, str(run)
+
     def test_environment_from_a_task_stays_one_in_a_renamed_cache(self, machine):
         machine.write({"../work/shop/__init__.py": "", "tag": CACHE_TAG})
         plant = f"""mkdir -p c/v/bin c/{self.SITE}; cp tag c/CACHEDIR.TAG; cd c

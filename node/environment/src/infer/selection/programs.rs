@@ -468,9 +468,12 @@ impl ProgramSelection<'_> {
             return true;
         };
         let shell = self.request.shell;
-        if !shell.is_outside_project(&route.target)
-            || self.is_chosen(&route.target)
-            || self.is_on_path(&route)
+        let is_outer_file = shell.is_outside_project(&route.target)
+            && !self.is_chosen(&route.target)
+            && !self.is_on_path(&route);
+        // The system's interpreter brings a whole environment if it is named by its link in that.
+        let outer_prefix = self.unchosen_prefix_of(path);
+        if (!is_outer_file && outer_prefix.is_none())
             || !shell.selector().may_be_delivered_script(&location)
         {
             return true;
@@ -478,13 +481,35 @@ impl ProgramSelection<'_> {
         // Any other file is left to the workspace in any case.
         let format = ProgramFormat::read(&route.target).unwrap_or(ProgramFormat::Data);
         if self.is_shippable_program(&route, &format) {
+            let omitted = outer_prefix.filter(|_| !is_outer_file);
             self.warnings.insert(format!(
                 "`{}` is not shipped, because a task may have written its name into `{}`; \
                  name it in the `with` option if tasks need it",
-                route.target.display(),
+                omitted.unwrap_or(route.target).display(),
                 script.display()
             ));
         }
         false
+    }
+    /// The installation that would be shipped with a program, if it is outside the project, and the
+    /// user has neither named it nor put the program on `PATH`.
+    fn unchosen_prefix_of(&self, program: &Path) -> Option<PathBuf> {
+        let shell = self.request.shell;
+        let real_prefix_of = |program: &Path| {
+            let prefix = InstallationPrefix::of_program(program, shell)?;
+            prefix.path.canonicalize().ok()
+        };
+        let prefix = real_prefix_of(program)?;
+        let required = self.request.programs.iter().filter(|it| it.is_required);
+        let words = required.map(|it| it.name.as_str());
+        let mut chosen_programs = words
+            .chain([file_name(program)])
+            .filter_map(|word| self.locate(word));
+        let is_chosen = is_system_path(&prefix)
+            || shell.is_active(&prefix)
+            || shell.is_tool_directory(&prefix.join("bin"))
+            || self.is_named(&prefix)
+            || chosen_programs.any(|it| real_prefix_of(&it).as_ref() == Some(&prefix));
+        (!is_chosen && shell.is_outside_project(&prefix)).then_some(prefix)
     }
 }
