@@ -239,6 +239,24 @@ def test_link_of_a_task_brings_no_ignored_file_into_a_package(workstations, targ
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("link", ["local/a.py settings.py", "local settings"])
+def test_link_of_a_task_makes_no_ignored_file_a_module(workstations, link):
+    files = {
+        ".gitignore": "local/\n",
+        "local/__init__.py": "",
+        "local/a.py": SECRET,
+        "helper.py": "def same(x): return x\ndef unused(): import settings",
+        "main.py": "import helper, swarm; list(swarm.map(helper.same, [1]))",
+        "link.sh": f"ln -s {link}",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed("swarm run --once sh link.sh")
+
+        assert "behind a link" in workstation.succeed("python main.py").stderr
+
+
+@pytest.mark.full
 def test_link_of_a_task_brings_no_withheld_file_into_an_installed_package(workstations):
     plant = """cd v/lib/python*/site-packages; ln -s "$OLDPWD/$1" cloudpickle/d
 printf 'cloudpickle/d/%s,,\\n' .env pay >> $(echo cloudpickle-*/RECORD)

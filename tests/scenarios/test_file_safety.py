@@ -2144,6 +2144,18 @@ class TestLaterRuns:
         assert "editable installs outside the project" in run.stderr
 
     @pytest.mark.full
+    @pytest.mark.parametrize("kind, target", [("dir", "local"), ("file", "local/a")])
+    def test_input_that_a_task_has_linked_is_no_ignored_file(
+        self, machine, kind, target
+    ):
+        job = f'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.d.{kind} = "data"\n'
+        machine.write({"job.toml": job, ".gitignore": "local/\n", "local/a": "1"})
+        machine.write({"plant": f"ln -s {target} data"})
+        machine.succeed("swarm run --once 'sh < plant'")
+
+        assert_failed(machine.run("swarm submit job.toml"), "git-ignored")
+
+    @pytest.mark.full
     @pytest.mark.parametrize("link", ["data/more", "staging"])
     def test_directory_link_from_a_task_sends_no_ignored_input(self, machine, link):
         job = 'name = "j"\n[task.t]\ncommand = ["grep", "-r", ".", "/in/d"]\ninputs.d = { dir = "data" }\n'
@@ -3990,6 +4002,24 @@ class TestInstalledSoftware:
 
         run = machine.succeed("swarm run --once d/v/bin/python -V")
         assert "editable installs outside the project" in run.stderr
+
+    @pytest.mark.parametrize(
+        "target, command, message",
+        [
+            ("work/deploy.sh", "run --once ./run", "not where it led"),
+            ("work/deploy.sh", "submit job.toml", "not where it led"),
+            ("work", "run --once v/bin/python -V", "are not followed"),
+        ],
+    )
+    def test_diverted_link_ships_nothing(self, machine, target, command, message):
+        machine.write({"../work/deploy.sh": "true\n", "../work/shop/__init__.py": ""})
+        machine.write({"run": "#!/bin/sh\nfalse && . ./link\n"})
+        machine.write({"job.toml": 'name = "j"\n[task.t]\nwasm = "./link"\n'})
+        machine.write({f"{self.SITE}/a.pth": f"{HOME}/project/link\n"})
+        machine.write({"plant": f"ln -s home/{target} link"})
+        machine.succeed("swarm run --once 'sh < plant'; ln -s ~ home")
+
+        assert message in machine.run(f"swarm {command}").stderr
 
 class TestClientDirectories:
     @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "XDG_CACHE_HOME"])

@@ -622,6 +622,7 @@ impl<'a> JobBlobLoader<'a> {
         if let Some(module) = self.modules.get(&key) {
             return Ok(*module);
         }
+        self.check_named(&key.0, task_path)?;
         let bytes = read_bounded(&key.0, MODULE_BYTES_MAX, task_path)?;
         let checked = (self.validate)(&bytes, entry);
         let memory_bytes = checked

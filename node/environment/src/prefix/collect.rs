@@ -529,6 +529,10 @@ impl PrefixCollector<'_> {
         if self.is_shipped(&target) || self.is_in_workspace(&target) {
             return Ok(true);
         }
+        if self.is_diverted(path, &target) {
+            self.omit(Omission::LinkToOwnFile, path);
+            return Ok(false);
+        }
         let is_source = (target.is_dir() || editable::is_importable_file(&target))
             && !is_within_credential(&target)
             && !self.options.shell.contains_home(&target);

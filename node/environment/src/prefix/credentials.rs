@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, WithheldFileReason, is_credential, links_on_the_way,
+    FileSelector, NamedPath, WithheldFileReason, is_credential, links_on_the_way,
 };
 
 use super::editable::is_importable_file;
@@ -28,7 +28,7 @@ const CONDA_ACTIVATION_DIRECTORIES: [&str; 3] = [
 /// Removes the files that must stay on this machine from a layer that a client has listed, and returns
 /// their paths with the reasons. The client has already followed symbolic links.
 ///
-/// `source_root` is the directory of the user's own code from which the files were collected.
+/// `source_root` is the directory of the user's own code from which the files were collected, as it was imported.
 /// Without one, they belong to an installed package, which may have test keys and certificates, so
 /// only those that were reached through a link to a credential, or through a task's link, are removed.
 pub fn withhold_files(
@@ -37,12 +37,15 @@ pub fn withhold_files(
     shell: &UserShell,
 ) -> Vec<(PathBuf, WithheldFileReason)> {
     let mut selector = shell.selector();
-    if let Some(root) = source_root
+    let real_root = source_root.map(|it| it.canonicalize().unwrap_or_else(|_| it.to_owned()));
+    if let Some((as_imported, root)) = source_root.zip(real_root.as_deref())
         && let Some(reason) = withholds_module(&mut selector, root)
+            .or_else(|| withholds_linked_module(&mut selector, as_imported))
     {
         layer.entries.clear();
         return vec![(root.to_owned(), reason)];
     }
+    let source_root = real_root.as_deref();
     let mut withheld = Vec::new();
     layer.entries.retain(|destination, entry| {
         let LayerEntry::Local(source) = entry else {
@@ -68,6 +71,19 @@ pub fn withhold_files(
         reason.is_none()
     });
     withheld
+}
+
+/// Why a module is not shipped, if a link that the user has not made leads from its `path` to a private file.
+fn withholds_linked_module(selector: &mut FileSelector, path: &Path) -> Option<WithheldFileReason> {
+    match selector.classify_named_path(path) {
+        // The module's real location decides these, as for the user's own links.
+        Ok(NamedPath::Disguised {
+            reason: WithheldFileReason::Credential | WithheldFileReason::Excluded,
+            ..
+        }) => None,
+        Ok(NamedPath::Disguised { reason, .. }) => Some(reason),
+        _ => None,
+    }
 }
 
 /// Why a file that a package has at `path` is not shipped, if a task's link leads to its `source`.

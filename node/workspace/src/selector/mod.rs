@@ -585,14 +585,23 @@ impl FileSelector {
         let links = links_on_the_way(path);
         let (entry_links, directory) = (self.entry_links.clone(), self.working_directory.clone());
         let on_entry = self.delivered_link_to_private_directory(&entry_links, &directory)?;
-        match on_entry.or_else(|| self.untrusted_link(&links, &target)) {
-            Some((link, reason)) => Ok(NamedPath::Disguised {
-                reason,
-                link,
-                target,
-            }),
-            None => self.classify_named(&links, &target),
+        let disguised = |(link, reason)| NamedPath::Disguised {
+            reason,
+            link,
+            target: target.clone(),
+        };
+        if let Some(untrusted) = on_entry.or_else(|| self.untrusted_link(&links, &target)) {
+            return Ok(disguised(untrusted));
         }
+        let named = self.classify_named(&links, &target)?;
+        let planted = links.into_iter().map(|(link, _)| link).find(|link| {
+            named == NamedPath::Ordinary
+                && self.is_delivered_link(link)
+                && self.is_on_demand_outside(&target, link)
+        });
+        Ok(planted.map_or(named, |link| {
+            disguised((link, WithheldFileReason::LinkToIgnoredFile))
+        }))
     }
 
     /// The first of the `links` on the way to `target` that someone other than the user may have

@@ -350,7 +350,7 @@ def own_layers(selection: Selection) -> Iterator[Layer]:
             layer: Layer = {"name": part, "files": parts[part]}
             # This makes the helper leave out the files that may hold credentials.
             if location := selection.own_locations.get(name):
-                layer["source_root"] = os.path.realpath(location)
+                layer["source_root"] = os.path.join(os.getcwd(), location)
             yield layer
 
 

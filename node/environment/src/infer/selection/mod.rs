@@ -226,6 +226,16 @@ impl<'a> ProgramSelection<'a> {
     }
 
     fn add_library(&mut self, route: &LinkRoute) {
+        if self.has_delivered_link(route)
+            && let Some(Err(error)) = route
+                .links
+                .iter()
+                .map(|it| self.check_links(it))
+                .find(Result::is_err)
+        {
+            self.warnings.insert(error.to_string());
+            return;
+        }
         if let Some(reason) = self.withholds_library(&route.target) {
             self.warnings.insert(format!(
                 "the library `{}` is not shipped, because it {reason}; name it in the `with` option if tasks need it",

@@ -110,8 +110,14 @@ impl ProgramSelection<'_> {
             return Ok(());
         }
         // The user's own links often lead into an excluded build directory.
-        if !self.is_mentioned(program_use) && self.has_delivered_link(&route) {
-            self.check_links(path)?;
+        if self.has_delivered_link(&route)
+            && let Err(error) = self.check_links(path)
+        {
+            if !self.is_mentioned(program_use) {
+                return Err(error);
+            }
+            self.warnings.insert(error.to_string());
+            return Ok(());
         }
         if !self.is_linux {
             return self.add_macos_program(path, &route, program_use);
@@ -143,7 +149,7 @@ impl ProgramSelection<'_> {
         self.add_program_file(&route, program_use)
     }
 
-    fn has_delivered_link(&self, route: &LinkRoute) -> bool {
+    pub(super) fn has_delivered_link(&self, route: &LinkRoute) -> bool {
         let links = route.links.iter().filter(|it| !is_system_path(it));
         links
             .flat_map(|it| WorkspacePath::new(it.as_os_str().as_encoded_bytes()))
@@ -491,6 +497,7 @@ impl ProgramSelection<'_> {
         }
         false
     }
+
     /// The installation that would be shipped with a program, if it is outside the project, and the
     /// user has neither named it nor put the program on `PATH`.
     fn unchosen_prefix_of(&self, program: &Path) -> Option<PathBuf> {
