@@ -4021,6 +4021,15 @@ class TestInstalledSoftware:
 
         assert message in machine.run(f"swarm {command}").stderr
 
+    @pytest.mark.parametrize("name", [".aws/credentials", "private/notes"])
+    def test_private_name_is_no_link_to_a_program_of_the_user(self, machine, name):
+        machine.succeed("mkdir -p ~/.local/{bin,lib}; cp /usr/bin/true ~/.local/bin")
+        script = f"mkdir {os.path.dirname(name)}; ln -s ~/.local/bin/true {name}"
+        machine.write({".swarmignore": "private/\n", "step": script})
+
+        assert_failed(machine.run("swarm run --once 'sh < step'"), "one that is sent")
+
+
 class TestClientDirectories:
     @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "XDG_CACHE_HOME"])
     def test_download_does_not_reach_them(self, machine, variable):

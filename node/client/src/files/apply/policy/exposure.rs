@@ -269,10 +269,16 @@ impl ResultPolicy<'_> {
         // The next step of a pipeline names this one's outputs, wherever they are.
         let is_output = self.changes.contains_key(target) || self.is_new_destination(target);
         // Programs are shipped. The interpreter in a private environment is no place for a secret.
+        let may_be_interpreter = path
+            .parent()
+            .is_some_and(|it| it.file_name() == Some(b"bin"))
+            && !is_credential(path)
+            && self.withheld_region(path, false).as_ref() != Some(path);
         let is_own_program = is_writable_program(target)
             && !self.is_within_credential(target)
             && !self.is_withheld(target, false, None)
-            && (is_credential(path) || self.withheld_region(path, false).as_ref() == Some(path));
+            && !may_be_interpreter
+            && (is_credential(path) || self.withheld_region(path, false).is_some());
         let is_out_of_reach =
             self.is_private_by_location(target) && !(has_private_name && is_output);
         let is_exposed = is_own_program || (is_private && !is_target_private && !is_out_of_reach);
