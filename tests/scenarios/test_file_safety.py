@@ -3647,6 +3647,10 @@ class TestLaterRuns:
         [
             ("mkdir ../vault; ln -s ../vault v", "rm v; mkdir v"),
             ("mkdir v; echo v/ > .swarmignore", "rmdir v; touch v"),
+            (
+                "mkdir a b; ln -s a v; echo a/secret > .swarmignore",
+                "ln -sfT b v",
+            ),
         ],
     )
     def test_replacement_of_a_private_place_is_reported(self, machine, setup, change):
@@ -3654,6 +3658,12 @@ class TestLaterRuns:
 
         run = machine.succeed(f"{setup}; swarm run --once ./s")
         assert "has replaced `v`" in run.stderr
+
+    def test_replacement_of_a_directory_with_a_private_link_is_reported(self, machine):
+        machine.write({"s": "#!/bin/sh\nmkdir -p n/v; rm -r d; ln -s n d\n"})
+        machine.succeed("mkdir d ../vault; ln -s ../../vault d/v")
+
+        assert "has replaced `d/v`" in machine.succeed("swarm run --once ./s").stderr
 
     @pytest.mark.parametrize("secret", ["local", "docs/diary"])
     def test_placeholder_is_not_sent_from_behind_a_new_link(self, machine, secret):

@@ -347,7 +347,11 @@ impl ResultPolicy<'_> {
                 EntryKind::Directory(_),
                 FileChangeKind::Write { .. } | FileChangeKind::Link { .. },
             ) => self.is_withheld(path, true, None) && !self.is_withheld(path, false, None),
-            (EntryKind::Symlink(_), FileChangeKind::Remove | FileChangeKind::Metadata) => false,
+            (EntryKind::Symlink(_), FileChangeKind::Metadata) => false,
+            // A link in the place of its directory can give the path a new meaning.
+            (EntryKind::Symlink(_), FileChangeKind::Remove) if !self.is_behind_new_link(path) => {
+                false
+            }
             (EntryKind::Symlink(old), FileChangeKind::Symlink { target }) if old == target => false,
             (EntryKind::Symlink(_), _) => {
                 let target = as_std_path(path)
@@ -356,10 +360,25 @@ impl ResultPolicy<'_> {
                 target.is_ok_and(|it| {
                     (self.is_in_project(path) && !self.is_in_project(&it))
                         || self.is_never_sent(&it)
+                        || self.has_pattern_below(&it, path)
                 }) && self.withheld_region(path, true).is_none()
             }
             _ => false,
         }
+    }
+
+    fn is_behind_new_link(&self, path: &WorkspacePath) -> bool {
+        let mut directories = path.ancestors().skip(1);
+        directories.any(|it| matches!(self.changes.get(&it), Some(FileChangeKind::Symlink { .. })))
+    }
+
+    /// Whether a pattern may exclude a path below `directory`, but not the same one below `other`.
+    fn has_pattern_below(&mut self, directory: &WorkspacePath, other: &WorkspacePath) -> bool {
+        self.is_local_directory(directory)
+            && self.selector().is_none_or(|it| {
+                !matches!(it.is_directory_in_pattern(directory), Ok(false))
+                    || it.link_evades_exclusion(directory, other)
+            })
     }
 
     /// Checks that a credential or an excluded file which stays gets no name outside its withheld
