@@ -1582,6 +1582,14 @@ class TestSharedFiles:
             "sparse or compressed" in machine.succeed("swarm run du ::: sparse").stderr
         )
 
+    @pytest.mark.parametrize("change", ["touch $1/new", "rm $1/a"])
+    def test_directory_keeps_the_time_that_a_task_restores(self, machine, change):
+        script = f'time=$(date -r $1 -Ins); {change}; touch -d "$time" $1'
+        machine.write({"d/a": "1", "step": script})
+
+        machine.succeed("touch -d @1000 d; swarm run sh step ::: d")
+        assert machine.path("d").stat().st_mtime == 1000
+
     @pytest.mark.parametrize("removal", ["rm $1", "rm -v $1 >> log"])
     def test_missed_list_in_the_home_cache_removes_nothing(self, machine, removal):
         prune = f"grep -qsx $1 ~/.cache/site/used || {removal}"

@@ -48,6 +48,8 @@ struct WorkspaceScanner<'a> {
     /// When the task ran, by the file system's clock.
     run_time: RangeInclusive<FileTime>,
     changes: BTreeMap<WorkspacePath, FileChange>,
+    /// The directories whose metadata the task has set to what it was.
+    touched_directories: BTreeMap<WorkspacePath, EntryStatus>,
     new_entries: FileListCounter,
     violations: BTreeSet<WorkspaceViolation>,
 }
@@ -139,6 +141,7 @@ impl<'a> WorkspaceScanner<'a> {
             prefix_hashes: HashMap::new(),
             run_time,
             changes: BTreeMap::new(),
+            touched_directories: BTreeMap::new(),
             violations: BTreeSet::new(),
         }
     }
@@ -149,6 +152,7 @@ impl<'a> WorkspaceScanner<'a> {
         }
         self.compare_all(modified)?;
         let discarded = self.settle_removed_caches(has_output);
+        self.record_restored_times();
         self.report_reads(&discarded);
         Ok(())
     }
@@ -322,8 +326,24 @@ impl<'a> WorkspaceScanner<'a> {
             && (is_touched || is_recreated || !self.run_time.contains(&now.modified));
         if scope != WriteScope::Scratch && (now.mode != before.status.mode || is_time_set) {
             self.record(path, FileChangeKind::Metadata, now.mode, now.modified);
+        } else if is_touched && now.modified == before.status.modified {
+            self.touched_directories.insert(path.clone(), now);
         }
         true
+    }
+
+    /// Records the directories whose time the task has set back after it changed their entries.
+    fn record_restored_times(&mut self) {
+        if self.touched_directories.is_empty() {
+            return;
+        }
+        let changes = self.changes.values();
+        let entries = changes.filter(|it| it.kind != FileChangeKind::Metadata);
+        for directory in BTreeSet::from_iter(entries.filter_map(|it| it.path.parent())) {
+            if let Some(now) = self.touched_directories.remove(&directory) {
+                self.record(&directory, FileChangeKind::Metadata, now.mode, now.modified);
+            }
+        }
     }
 
     fn compare_symlink(

@@ -545,7 +545,9 @@ impl TaskPlanner<'_> {
         if effect.is_none_or(|effect| effect == ClaimedEffect::Touched { mode: None }) {
             self.claim(path, ClaimedEffect::Touched { mode });
         }
-        let has_new_time = change.modified != entry.modified;
+        // A directory that is reported with its old mode and time has got that time back.
+        let has_new_time =
+            change.modified != entry.modified || (entry.is_directory() && mode.is_none());
         self.plan.metadata.push(MetadataStep {
             path: path.clone(),
             inode: status.map(|status| status.inode),
