@@ -1582,6 +1582,22 @@ class TestSharedFiles:
             "sparse or compressed" in machine.succeed("swarm run du ::: sparse").stderr
         )
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "command, message",
+        [
+            ("df", "free space"),
+            ("lsattr -d", "inode flags"),
+            ("chmod -R g+s", "setgid bits of files such as `d/a`"),
+        ],
+    )
+    def test_state_of_the_file_system_is_reported(self, machine, command, message):
+        require_installed("inode flags", ["lsattr"])
+        machine.write({"d/a": "1"})
+
+        assert message in machine.run(f"swarm run {command} ::: d").stderr
+        assert machine.succeed("swarm run chmod g+s ::: d").stderr == ""
+
     @pytest.mark.parametrize("change", ["touch $1/new", "rm $1/a"])
     def test_directory_keeps_the_time_that_a_task_restores(self, machine, change):
         script = f'time=$(date -r $1 -Ins); {change}; touch -d "$time" $1'

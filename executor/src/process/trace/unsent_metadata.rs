@@ -46,6 +46,11 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
     if is_one_of(&["tar"]) && !call.has_argument(|it| it.starts_with(b"--owner")) {
         used.insert(UnsentMetadata::OWNER);
     }
+    used.set(UnsentMetadata::FREE_SPACE, is_one_of(&["df"]));
+    used.set(
+        UnsentMetadata::INODE_FLAGS,
+        is_one_of(&["chattr", "lsattr"]),
+    );
     let stays_on_one_mount = || {
         // For `tar`, the short option has another meaning.
         let has_short_option = |word: &[u8]| {

@@ -152,6 +152,10 @@ bitflags::bitflags! {
         const DEVICE = 1 << 10;
         /// It has added up the blocks of the file.
         const BLOCKS = 1 << 11;
+        /// It has shown the size or the free space of the file system.
+        const FREE_SPACE = 1 << 12;
+        /// It has read or set inode flags, such as "immutable".
+        const INODE_FLAGS = 1 << 13;
     }
 }
 

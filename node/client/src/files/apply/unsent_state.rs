@@ -25,6 +25,8 @@ use crate::files::tree::as_std_path;
 const OWNER_WRITE: u32 = 0o200;
 const OWNER_READ: u32 = 0o400;
 const OTHERS_READ: u32 = 0o004;
+/// The setuid and setgid bits.
+const SET_ID: u32 = 0o6000;
 /// The unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
 
@@ -47,6 +49,9 @@ enum UnsentState {
     LinkCount,
     Identity,
     DiskUsage,
+    FreeSpace,
+    InodeFlags,
+    SetId,
     Attributes,
     NewAttribute,
     NewHardLink,
@@ -87,6 +92,7 @@ impl UnsentStateMonitor {
         find_differences(manifest, task, report)
             .into_iter()
             .chain(new_entry.map(|path| (UnsentState::DefaultAcl, path)))
+            .chain(find_new_set_id(manifest, task, report).map(|path| (UnsentState::SetId, path)))
             .chain(shared_file.map(|path| (UnsentState::SharedRemoval, path)))
             .chain(credential.map(|path| (UnsentState::Credential, path)))
             .filter(|(state, _)| self.reported.insert(*state))
@@ -124,6 +130,25 @@ impl UnsentStateMonitor {
         });
         found.map(|it| &it.path)
     }
+}
+
+/// A file on which the task has set the setuid or setgid bit, which no delivery does.
+fn find_new_set_id<'a>(
+    manifest: &WorkspaceManifest,
+    task: &WorkspaceTask,
+    report: &'a WorkspaceReport,
+) -> Option<&'a WorkspacePath> {
+    let mut changes = report.changes.iter().filter(|it| it.mode & SET_ID != 0);
+    let found = changes.find(|change| match change.kind {
+        FileChangeKind::Write { .. } | FileChangeKind::Link { .. } => true,
+        FileChangeKind::Metadata | FileChangeKind::Append { .. } => manifest
+            .entry(task, &change.path)
+            .is_some_and(|it| !it.is_directory() && it.mode != change.mode),
+        _ => false,
+    });
+    found
+        .filter(|_| report.violations.is_empty())
+        .map(|it| &it.path)
 }
 
 /// A file that the task may have removed because of a wrong answer.
@@ -164,6 +189,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::TemporaryFile
         | UnsentState::Times
         | UnsentState::GitIndex
+        | UnsentState::FreeSpace
         | UnsentState::SystemSetting
         | UnsentState::Port
         | UnsentState::HostName => removed.first().copied(),
@@ -172,6 +198,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::WritePermission
         | UnsentState::LinkCount
         | UnsentState::DiskUsage
+        | UnsentState::InodeFlags
         | UnsentState::Attributes => removed.get(path).copied(),
         UnsentState::MountPoint => removed.iter().find(|it| it.starts_with(path)).copied(),
         UnsentState::Identity => removed_link,
@@ -180,6 +207,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         UnsentState::Credential
         | UnsentState::NewAttribute
         | UnsentState::NewHardLink
+        | UnsentState::SetId
         | UnsentState::DefaultAcl
         | UnsentState::SharedRemoval => None,
     })
@@ -281,6 +309,12 @@ fn find_differences<'a>(
         }
         if used.contains(UnsentMetadata::NEW_HARD_LINK) {
             add(UnsentState::NewHardLink);
+        }
+        if used.contains(UnsentMetadata::FREE_SPACE) {
+            add(UnsentState::FreeSpace);
+        }
+        if used.contains(UnsentMetadata::INODE_FLAGS) {
+            add(UnsentState::InodeFlags);
         }
         let Ok(file) = as_std_path(path).symlink_metadata() else {
             continue;
@@ -459,6 +493,15 @@ impl UnsentState {
             ),
             Self::DiskUsage => format!(
                 "a task measured the disk usage of sparse or compressed files such as `{path}`, whose copies use their full length"
+            ),
+            Self::FreeSpace => format!(
+                "a task measured the file system of `{path}`, and got the size and free space of its node's"
+            ),
+            Self::InodeFlags => format!(
+                "a task read or set the inode flags of files such as `{path}`, which are neither sent nor delivered"
+            ),
+            Self::SetId => format!(
+                "the setuid and setgid bits of files such as `{path}` are not delivered"
             ),
             Self::Attributes => format!(
                 "a task did not see the extended attributes or ACLs of files such as `{path}`, which are not sent"
