@@ -1617,3 +1617,22 @@ def test_formula_sees_a_variable_that_the_main_block_has_set(tmp_path: Path) -> 
             print(*swarm.map(evaluate, ["10 * RATE"]))
     """
     assert run_script(script, tmp_path).stdout == "20\n"
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "old, new", [("datetime64('2020')", "datetime64('2021')"), ("False_", "True_")]
+)
+def test_changed_numpy_scalar_of_a_module_is_reported(
+    tmp_path: Path, old: str, new: str
+) -> None:
+    (tmp_path / "config.py").write_text(f"import numpy\nLIMIT = numpy.{old}\n")
+    script = f"""
+        import multiprocessing, numpy, config
+        def work(_): return config.LIMIT
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            config.LIMIT = numpy.{new}
+            list(swarm.map(work, [1]))
+    """
+    assert "`config.LIMIT`" in run_script(script, tmp_path).stderr
+
+

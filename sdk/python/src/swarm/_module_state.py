@@ -498,7 +498,7 @@ def own_content(value: Any) -> bytes:
             ]
             return ascii(state).encode()
     numpy = sys.modules.get("numpy")
-    if numpy and (kind is numpy.ndarray or issubclass(kind, numpy.number)):
+    if numpy and (kind is numpy.ndarray or issubclass(kind, numpy.generic)):
         if value.dtype.hasobject:
             return ascii(value.shape).encode()
         if value.nbytes > ARRAY_BYTES_MAX:
