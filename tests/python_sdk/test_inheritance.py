@@ -1636,3 +1636,15 @@ def test_changed_numpy_scalar_of_a_module_is_reported(
     assert "`config.LIMIT`" in run_script(script, tmp_path).stderr
 
 
+@pytest.mark.full
+def test_table_of_a_class_with_a_metaclass_is_sent(tmp_path: Path) -> None:
+    script = """
+        class Meta(type): pass
+        class Order(metaclass=Meta):
+            RATES = {}
+        def work(_): return Order.RATES
+        if __name__ == "__main__":
+            Order.RATES["USD"] = [0.9]
+            print(*swarm.map(work, [1]))
+    """
+    assert run_script(script, tmp_path).stdout == "{'USD': [0.9]}\n"

@@ -47,6 +47,8 @@ ORDINARY_METACLASSES = (type, abc.ABCMeta)
 PLAIN_TYPES = (bool, bytes, float, int, str, types.NoneType)
 # A larger container in a closure is a cache, which each worker fills for itself.
 OPTION_ITEMS_MAX = 32
+# This also ends the search in a container that contains itself.
+TABLE_DEPTH_MAX = 4
 # NumPy takes 128 bits from the operating system.
 CHOSEN_SEED_BITS_MAX = 64
 # How `DataFrame.query` refers to a variable of its caller.
@@ -270,7 +272,8 @@ class ScriptVariables:
         if issubclass(cls, enum.Enum) or name == "_abc_impl":
             return False
         if type(cls) not in ORDINARY_METACLASSES:
-            return type(value) in PLAIN_TYPES
+            is_table = not name.startswith("_") and is_plain_container(value)
+            return is_table or type(value) in PLAIN_TYPES
         if isinstance(value, types.FunctionType):  # a method may have been replaced
             return value.__qualname__ != f"{cls.__qualname__}.{name}"
         return not hasattr(type(value), "__get__")
@@ -373,6 +376,16 @@ def is_option(value: Any) -> bool:
         bool,
         float,
         int,
+    )
+
+
+def is_plain_container(value: Any, depth: int = TABLE_DEPTH_MAX) -> bool:
+    """Return whether a built-in container has only plain values, and such containers."""
+    if type(value) not in (dict, frozenset, list, set, tuple) or depth == 0:
+        return False
+    items = [*value, *value.values()] if type(value) is dict else value
+    return all(
+        type(it) in PLAIN_TYPES or is_plain_container(it, depth - 1) for it in items
     )
 
 
