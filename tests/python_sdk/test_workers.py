@@ -163,10 +163,12 @@ def test_exit_in_a_call_does_not_end_the_program() -> None:
 
 
 @pytest.mark.full
-def test_pool_reports_the_calls_that_it_abandons(tmp_path: Path) -> None:
-    script = """
+@pytest.mark.parametrize("ending", ["pass", "pool.terminate()"])
+def test_pool_reports_the_calls_that_it_abandons(tmp_path: Path, ending: str) -> None:
+    script = f"""
         import time
         with swarm.Pool() as pool:
             pool.apply_async(time.sleep, [3600])
+            {ending}
     """
     assert "terminated with unfinished calls" in run_script(script, tmp_path).stderr

@@ -156,8 +156,9 @@ class Pool:
         exc_tb: TracebackType | None,
     ) -> None:
         if exc_type is None:
-            self._warn_about_unfinished()
-        self.terminate()
+            self.terminate()
+        else:
+            self._cancel()
 
     def apply(
         self,
@@ -326,7 +327,14 @@ class Pool:
             self._feeder.add(functools.partial(self._executor.shutdown, wait=False))
 
     def terminate(self) -> None:
-        """Cancel the waiting calls, and kill the running ones. Leaving ``with`` does this."""
+        """Cancel the waiting calls, and kill the running ones. Leaving ``with`` does this.
+
+        The files that those calls have written so far are discarded.
+        """
+        self._warn_about_unfinished()
+        self._cancel()
+
+    def _cancel(self) -> None:
         with self._changed:
             self._state = TERMINATE
             self._changed.notify_all()
@@ -501,7 +509,7 @@ class Pool:
         if count and self._state != TERMINATE:
             print_message(
                 f"warning: the pool is terminated with unfinished calls ({count} `_async` "
-                "results)\nhint: to wait for them, call `pool.close()` and `pool.join()`"
+                "results), whose files are discarded\nhint: to wait for them, call `pool.close()` and `pool.join()`"
             )
 
 
@@ -583,5 +591,5 @@ def terminate_pools() -> None:
         if pool._owner_pid == os.getpid():
             if not hasattr(sys, "last_value"):
                 pool._warn_about_unfinished()
-            pool.terminate()
+            pool._cancel()
             _node.state.unfinished.discard(pool._executor._dispatcher)
