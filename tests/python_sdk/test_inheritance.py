@@ -804,6 +804,7 @@ def test_subclasses_in_modules_are_compared(tmp_path: Path) -> None:
         ("configure()", True),
         ("configure(); initializer = configure", False),
         ("socket.setdefaulttimeout(600)", False),
+        ("import resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0))", True),
     ],
 )
 @pytest.mark.full
@@ -1617,6 +1618,46 @@ def test_formula_sees_a_variable_that_the_main_block_has_set(tmp_path: Path) -> 
             print(*swarm.map(evaluate, ["10 * RATE"]))
     """
     assert run_script(script, tmp_path).stdout == "20\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "caller, is_reported", [("np.random.rand()", True), ("", False)]
+)
+def test_draws_that_seeded_workers_would_repeat_are_reported(
+    tmp_path: Path, caller: str, is_reported: bool
+) -> None:
+    script = f"""
+        import multiprocessing, numpy as np
+        np.random.seed(0)
+        def work(_): return np.random.rand()
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            {caller}
+            list(swarm.map(work, [1]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert ("does not apply to them" in stderr) == is_reported
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_exit_handler_that_spawned_workers_would_run_is_reported(
+    tmp_path: Path, method: str
+) -> None:
+    script = f"""
+        import atexit, multiprocessing
+        @atexit.register
+        def flush(): pass
+        def work(_): return 1
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("{method}")
+            list(swarm.map(work, [1]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert ("exit handler" in stderr) == (method == "spawn")
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(
     "old, new", [("datetime64('2020')", "datetime64('2021')"), ("False_", "True_")]

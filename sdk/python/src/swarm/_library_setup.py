@@ -7,6 +7,7 @@ the state may be anywhere, so this looks at the statements instead.
 from __future__ import annotations
 
 import ast
+import atexit
 import functools
 import inspect
 import re
@@ -60,6 +61,8 @@ HARMLESS_PACKAGES = frozenset(
 UNCOPIED_SETTER = re.compile(
     r"\.(addfont|colormaps\.register|set_epoch|setLoggerClass|setLogRecordFactory)$"
 )
+# These affect code that never mentions their module.
+PROCESS_SETTER = re.compile(r"(^|\.)(setrlimit|install_opener)$")
 # The functions of pandas, SciPy and scikit-learn that use NumPy's generator without a `random_state`.
 IMPLICIT_DRAW = re.compile(r"((?<!random)\.sample|\.rvs|train_test_split)$")
 HARMLESS_SETTING = re.compile(
@@ -70,17 +73,42 @@ HARMLESS_SETTING = re.compile(
 @functools.lru_cache(maxsize=1)
 def warn_if_lost(script: MainScript, own_modules: frozenset[str]) -> None:
     """Warn once about the first such statement."""
-    try:
-        with tokenize.open(script.wire.path) as file:
-            tree = ast.parse(file.read())
-    except (OSError, SyntaxError, ValueError):  # edited since it was started
-        return
+    tree = parse_script(script)
     if setup := next(find_lost_setup(tree, script.namespace, own_modules), None):
         print_message(
             f"warning: workers are not forked, so `{ast.unparse(setup)}` in line "
             f"{setup.lineno} of the script does not apply to them\n"
             "hint: if calls need it, move it to the top level or into an `initializer`"
         )
+
+
+@functools.lru_cache(maxsize=1)
+def warn_about_exit_handler(script: MainScript) -> None:
+    """Warn once if the top level registers one. Spawned workers run it, unlike forked ones."""
+    for statement in parse_script(script).body:
+        match statement:
+            case ast.FunctionDef(decorator_list=callees):
+                pass
+            case ast.Expr(value=ast.Call(func=callee)):
+                callees = [callee]
+            case _:
+                continue
+        if any(resolve(it, script.namespace) is atexit.register for it in callees):
+            print_message(
+                "warning: workers do not run the exit handler in line "
+                f"{statement.lineno} of the script\n"
+                "hint: if it saves what calls have done, register it in an `initializer`"
+            )
+            return
+
+
+def parse_script(script: MainScript) -> ast.Module:
+    """Return the syntax tree, which is empty if the script has become invalid since it was started."""
+    try:
+        with tokenize.open(script.wire.path) as file:
+            return ast.parse(file.read())
+    except (OSError, SyntaxError, ValueError):
+        return ast.Module([], [])
 
 
 def find_lost_setup(
@@ -100,6 +128,8 @@ def find_lost_setup(
             used.update(map(package_of, list(vars(module).values())))
     draws = uses_global_generator(caller_code, worker_code, namespace, own_modules)
     yield from lost_registrations(caller_code, worker_code, namespace)
+    if draws:
+        yield from lost_draws(tree, caller_code, namespace)
     libraries = used - HARMLESS_PACKAGES - own_modules - {""}
     for target in setup_targets(caller_code):
         text = ast.unparse(target)
@@ -109,6 +139,7 @@ def find_lost_setup(
                 package in libraries
                 or (package in used and UNCOPIED_SETTER.search(text))
                 or (draws and is_numpy_seed(package, text))
+                or PROCESS_SETTER.search(text)
             )
             and text not in repeated
             and not HARMLESS_SETTING.search(text)
@@ -245,6 +276,21 @@ def uses_global_generator(
         if not is_seeded and any(is_draw(it, variables) for it in nodes):
             return True
     return False
+
+
+def lost_draws(
+    tree: ast.Module, caller_code: list[ast.AST], namespace: Mapping[str, Any]
+) -> Iterator[ast.expr]:
+    """Yield the caller's draws from a generator that the top level seeds. Workers would repeat them."""
+    statements = (it for it in tree.body if isinstance(it, ast.Expr))
+    targets = map(ast.unparse, setup_targets(statements))
+    if any(
+        is_numpy_seed(package_of(namespace.get(it.partition(".")[0])), it)
+        for it in targets
+    ):
+        for node in caller_code:
+            if isinstance(node, ast.expr) and is_draw(node, namespace):
+                yield node
 
 
 def is_draw(node: ast.AST, namespace: Mapping[str, Any]) -> bool:

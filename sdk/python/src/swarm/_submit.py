@@ -241,6 +241,8 @@ class JobSubmitter:
             _string_hashes.warn_if_used(self._script, own_modules)
             _library_setup.warn_if_lost(self._script, own_modules)
             _file_offsets.note_open_files()
+        elif self._script:
+            _library_setup.warn_about_exit_handler(self._script)
         compared = own_modules if self.compares_modules else frozenset()
         for name, module in _module_state.imported_modules(compared):
             if name not in self._module_digests:
