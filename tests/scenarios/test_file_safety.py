@@ -2137,7 +2137,7 @@ class TestLaterRuns:
             {"plant": f"echo ~/work > {site}/a.pth", "peek": "cat ~/work/shop/data"}
         )
         machine.succeed(f"mkdir {root}/bin; ln -s /usr/bin/python3 {root}/bin/python")
-        machine.succeed("swarm run --once 'sh < plant'")
+        machine.succeed(f"swarm run --once 'sh -s {root} < plant'")
 
         run = machine.run(f"swarm run --once '{root}/bin/python -V; sh < peek'")
         assert "canary" not in run.stdout and "--include" in run.stderr, str(run)
@@ -4000,6 +4000,12 @@ class TestInstalledSoftware:
 
         run = machine.run("swarm run --once ./run")
         assert f"`{HOME}/v` is not shipped" in run.stderr, str(run)
+
+    def test_environment_that_a_task_has_created_can_be_used(self, machine):
+        machine.write({"plant": "/usr/bin/python3 -m venv --without-pip .venv"})
+
+        machine.succeed("swarm run --once 'sh < plant'")
+        machine.succeed("swarm run --once .venv/bin/python -V")
 
     def test_environment_from_a_task_stays_one_in_a_renamed_cache(self, machine):
         machine.write({"../work/shop/__init__.py": "", "tag": CACHE_TAG})

@@ -596,6 +596,7 @@ impl FileSelector {
         let named = self.classify_named(&links, &target)?;
         let planted = links.into_iter().map(|(link, _)| link).find(|link| {
             named == NamedPath::Ordinary
+                && self.is_in_project(&target)
                 && self.is_delivered_link(link)
                 && self.is_on_demand_outside(&target, link)
         });
