@@ -257,6 +257,21 @@ def test_link_of_a_task_makes_no_ignored_file_a_module(workstations, link):
 
 
 @pytest.mark.full
+def test_diverted_link_brings_no_module_into_a_package(workstations):
+    files = {
+        "package/__init__.py": "def same(x): return x",
+        "main.py": "import package, swarm; list(swarm.map(package.same, [1]))",
+        "link.sh": "ln -s ../home/private package/d",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed("mkdir ~/private; echo > ~/private/settings.py")
+        workstation.succeed("swarm run --once sh link.sh; ln -s ~ home")
+
+        assert "not where it led" in workstation.succeed("python main.py").stderr
+
+
+@pytest.mark.full
 def test_link_of_a_task_brings_no_withheld_file_into_an_installed_package(workstations):
     plant = """cd v/lib/python*/site-packages; ln -s "$OLDPWD/$1" cloudpickle/d
 printf 'cloudpickle/d/%s,,\\n' .env pay >> $(echo cloudpickle-*/RECORD)

@@ -4024,6 +4024,7 @@ class TestInstalledSoftware:
         [
             ("work/deploy.sh", "run --once ./run", "not where it led"),
             ("work/deploy.sh", "submit job.toml", "not where it led"),
+            ("work/deploy.sh", "blob put link", "not where it led"),
             ("work", "run --once v/bin/python -V", "are not followed"),
         ],
     )

@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use swarm_api::display::short_hex;
 use swarm_api::view::{self, BlobInfo, BlobListEntry, COLLECTED_SCHEMA, GcReport, ListResponse};
 use swarm_api::{ApiError, ErrorCode};
-use swarm_client::SwarmClient;
 use swarm_client::outputs::download_blob;
+use swarm_client::{NamedPathRules, SwarmClient};
 use swarm_protocol::{BlobRef, Hash};
 use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
@@ -128,6 +128,8 @@ async fn put_file(client: &SwarmClient, file: &Path) -> Result<BlobInfo, ApiErro
             file.display()
         )));
     }
+    let working_directory = std::env::current_dir().unwrap_or_default();
+    NamedPathRules::new(&working_directory, &[]).check(file)?;
     let open = tokio::fs::File::open(file).await;
     put_stream(
         client,

@@ -45,19 +45,23 @@ pub fn withhold_files(
         layer.entries.clear();
         return vec![(root.to_owned(), reason)];
     }
-    let source_root = real_root.as_deref();
+    let roots = source_root.zip(real_root.as_deref());
     let mut withheld = Vec::new();
     layer.entries.retain(|destination, entry| {
         let LayerEntry::Local(source) = entry else {
             return true;
         };
-        let reason = match source_root {
+        let reason = match roots {
             Some(_) if has_credential_name(destination) => Some(WithheldFileReason::Credential),
-            Some(root) => {
+            Some((as_imported, root)) => {
                 // An entry of `sys.path` may lead through a link.
                 let location = source.canonicalize();
                 let location = location.as_ref().unwrap_or(source);
-                withholds_source(&mut selector, location, root)
+                withholds_source(&mut selector, location, root).or_else(|| {
+                    let paths = paths_in_package(destination, as_imported);
+                    let mut linked = paths.filter(|_| !location.starts_with(root));
+                    linked.find_map(|it| withholds_linked_module(&mut selector, &it))
+                })
             }
             None if source == destination => None,
             None if is_within_credential(source) && !is_within_credential(destination) => {
@@ -71,6 +75,14 @@ pub fn withhold_files(
         reason.is_none()
     });
     withheld
+}
+
+/// The paths below a package's `root` by which the client may have reached the file that it ships as `destination`.
+fn paths_in_package(destination: &Path, root: &Path) -> impl Iterator<Item = PathBuf> {
+    let namesakes = destination
+        .ancestors()
+        .filter(move |it| it.file_name() == root.file_name());
+    namesakes.flat_map(move |it| destination.strip_prefix(it).map(|rest| root.join(rest)))
 }
 
 /// Why a module is not shipped, if a link that the user has not made leads from its `path` to a private file.

@@ -112,6 +112,9 @@ impl ProgramSelection<'_> {
             let Some(route) = self.root.route(library) else {
                 continue;
             };
+            if self.has_delivered_link(&route) {
+                self.check_links(library)?;
+            }
             route.links.iter().for_each(|link| self.add_file(link));
             let mut packages = self.root.children(&route.target);
             packages.retain(|it| self.root.is_directory(it) && it.join("DESCRIPTION").is_file());
