@@ -4001,6 +4001,15 @@ class TestInstalledSoftware:
         run = machine.run("swarm run --once ./run")
         assert f"`{HOME}/v` is not shipped" in run.stderr, str(run)
 
+    def test_excluded_script_has_nothing_shipped(self, machine):
+        machine.write({"run": "#!/bin/sh\nfalse && ./deploy.sh; cat ~/keys.sh\n"})
+        machine.write({"deploy.sh": "#!/bin/sh\n. ~/keys.sh\n", "../keys.sh": "canary"})
+        machine.write({".swarmignore": "deploy.sh\n"})
+        machine.write({"plant": "echo >> run"})
+        machine.succeed("swarm run --once 'sh < plant'")
+
+        assert "canary" not in machine.run("swarm run --once ./run").stdout
+
     def test_environment_that_a_task_has_created_can_be_used(self, machine):
         machine.write({"plant": "/usr/bin/python3 -m venv --without-pip .venv"})
 

@@ -302,7 +302,12 @@ impl ProgramSelection<'_> {
                 self.add_mentioned_word(file, interpreter, interpreter_use)?;
             }
         }
-        if format.is_shell_script() {
+        // A script that stays on this machine never runs.
+        let stays_here = self.is_mentioned(program_use)
+            && self.is_in_workspace(file)
+            && !self.is_named(file)
+            && withholds_unnamed(self.request.shell, file).is_some();
+        if format.is_shell_script() && !stays_here {
             self.add_mentioned_programs(file)?;
         }
         Ok(())
