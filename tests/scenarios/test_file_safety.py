@@ -3690,6 +3690,19 @@ class TestLaterRuns:
         run = machine.run("swarm run grep -r . ::: . data")
         assert "canary" not in run.stdout, str(run)
 
+    def test_cache_of_bytecode_is_no_link(self, machine):
+        machine.write({"data/a": "", "plant": "ln -s data __pycache__"})
+
+        machine.run("swarm run --once 'sh < plant'")
+        assert not machine.path("__pycache__").is_symlink()
+
+    def test_link_in_a_moved_cache_evades_no_pattern(self, machine):
+        machine.write({"conf/.swarmignore": "*.yml\n", "c/CACHEDIR.TAG": CACHE_TAG})
+        machine.write({"pub/a": "", "plant": "mv c conf/prod"})
+        machine.succeed("ln -s $PWD/pub c/local")
+
+        assert_failed(machine.run("swarm run --once 'sh < plant'"), "would not apply")
+
     def test_excluded_directory_gets_no_name_of_an_installation(self, machine):
         machine.write({".swarmignore": "private/\n", "app/x/private/lib/a": "1"})
         machine.write({"plant": "mkdir uv; mv app/x uv/python"})

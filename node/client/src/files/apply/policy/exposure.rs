@@ -296,8 +296,10 @@ impl ResultPolicy<'_> {
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
         let is_in_pattern = self.selector().map(|it| it.is_directory_in_pattern(path));
-        let evades_pattern =
-            !matches!(is_in_pattern, Some(Ok(false))) || self.leaves_ignore_file(path, target);
+        // Bytecode is excluded together with its module only in that directory.
+        let evades_pattern = path.file_name() == Some(b"__pycache__")
+            || !matches!(is_in_pattern, Some(Ok(false)))
+            || self.leaves_ignore_file(path, target);
         let is_exposed = evades_pattern && !self.is_never_sent(target);
         match is_exposed {
             true => Err(Refusal::LinkInPattern),
@@ -504,6 +506,15 @@ impl ResultPolicy<'_> {
             }
             if metadata.is_symlink() || (metadata.is_file() && metadata.nlink() > 1) {
                 self.check_moved_alias(&old, &new)?;
+            }
+            // The patterns around its new path may not apply to where it leads.
+            if entry.path_is_symlink()
+                && let Ok(target) = entry.path().canonicalize()
+                && let Ok(target) = to_workspace_path(&target)
+                && !target.starts_with(source)
+                && !self.leaves_ignore_file(&old, &target)
+            {
+                self.check_link_in_pattern(&new, &target)?;
             }
             // Only a link that climbs out of the cache changes its meaning.
             if entry.path_is_symlink()
