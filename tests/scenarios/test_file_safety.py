@@ -3979,6 +3979,7 @@ class TestInstalledSoftware:
             "ln -sf /usr/bin/sh v/bin/python",
             "echo 'home = /home' > v/pyvenv.cfg",
             "rmdir conf; ln -s v/lib conf",
+            "mkdir v/opt; echo > v/opt/a.pth",
         ],
     )
     def test_task_changes_an_environment_only_if_it_is_named(self, machine, script):
@@ -4028,6 +4029,23 @@ class TestInstalledSoftware:
 
         machine.succeed("swarm run --once 'sh < plant'")
         machine.succeed("swarm run --once .venv/bin/python -V")
+
+    @pytest.mark.parametrize("arrival", ["conflict", "copy"])
+    def test_environment_from_a_task_is_one_wherever_it_arrives(self, machine, arrival):
+        machine.write(
+            {"../work/shop/__init__.py": "", f"{self.SITE}/a.pth": f"{HOME}/work"}
+        )
+        if arrival == "conflict":
+            machine.write({"step": "test $1 = 1 && touch w || cp -a v w"})
+            machine.run("swarm run -k --include v 'sh -s {} < step' ::: 1 2")
+            root = "w.swarm-conflict-*"
+        else:
+            machine.write({"step": "find v ! -type d -exec touch -h {} +"})
+            machine.succeed("swarm run --on-all --include v 'sh < step'")
+            root = "node1/v"
+
+        run = machine.succeed(f"swarm run --once {root}/bin/python -V")
+        assert "editable installs outside the project" in run.stderr
 
     def test_environment_from_a_task_stays_one_in_a_renamed_cache(self, machine):
         machine.write({"../work/shop/__init__.py": "", "tag": CACHE_TAG})

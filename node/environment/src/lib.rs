@@ -16,7 +16,7 @@ pub use self::infer::{
 };
 pub use self::pack::{LayerContents, LayerEntry, LayerPackError, LayerPacker, PackProgress};
 pub use self::prefix::{
-    ExternalToolError, InstallationPrefix, PrefixContents, PrefixError, PrefixKind, PrefixOptions,
-    UserShell, is_managed_version, is_shim, withhold_files,
+    ExternalToolError, InstallationPrefix, PROGRAM_DIRECTORIES, PrefixContents, PrefixError,
+    PrefixKind, PrefixOptions, UserShell, is_managed_version, is_shim, withhold_files,
 };
 pub use self::python::{ScriptEnvironmentError, script_interpreter};

@@ -3,7 +3,7 @@
 //! A later job ships such a directory without the rules for the user's files, so no result may put
 //! these markers around private ones.
 
-use swarm_environment::{InstallationPrefix, is_managed_version};
+use swarm_environment::{InstallationPrefix, PROGRAM_DIRECTORIES, is_managed_version};
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{ENVIRONMENT_MARKERS, VENV_CHILDREN};
 
@@ -13,7 +13,7 @@ const SITE_DIRECTORY_NAMES: [&str; 2] = ["site-packages", "dist-packages"];
 
 /// The directory that looks like an environment or an installation of Python if `path` exists.
 pub(super) fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePath> {
-    let (name, parent) = (path.file_name()?, path.parent()?);
+    let (name, parent) = (lowercase_name(path)?, path.parent()?);
     if ENVIRONMENT_MARKERS.iter().any(|it| it.as_bytes() == name) {
         return Some(parent);
     }
@@ -22,19 +22,20 @@ pub(super) fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePat
 
 /// The prefix whose interpreter would take further import paths from a file at `path`.
 pub(super) fn environment_extended_by(path: &WorkspacePath) -> Option<WorkspacePath> {
-    let (name, site) = (str::from_utf8(path.file_name()?).ok()?, path.parent()?);
+    let name = String::from_utf8(lowercase_name(path)?).ok()?;
+    let site = path.parent()?;
     let names_paths =
         name.ends_with(".pth") || name.ends_with(".egg-link") || name.contains("editable");
-    let is_site = SITE_DIRECTORY_NAMES
-        .iter()
-        .any(|it| as_std_path(&site).ends_with(it));
-    prefix_of_library(&site.parent()?).filter(|_| names_paths && is_site)
+    prefix_of_library(&site.parent()?).filter(|_| names_paths && is_site_directory(&site))
 }
 
 /// The local installation among whose programs, libraries or records `path` is, or would be.
 pub(super) fn installation_around(path: &WorkspacePath) -> Option<WorkspacePath> {
     let is_section = |it: &WorkspacePath| {
-        let mut names = VENV_CHILDREN.iter().chain(&ENVIRONMENT_MARKERS);
+        let mut names = VENV_CHILDREN
+            .iter()
+            .chain(&ENVIRONMENT_MARKERS)
+            .chain(&PROGRAM_DIRECTORIES);
         // The file system may ignore case.
         it.file_name()
             .is_some_and(|it| names.any(|name| it.eq_ignore_ascii_case(name.as_bytes())))
@@ -46,9 +47,19 @@ pub(super) fn installation_around(path: &WorkspacePath) -> Option<WorkspacePath>
 
 /// The prefix of a directory such as `PREFIX/lib/python3.11`.
 fn prefix_of_library(directory: &WorkspacePath) -> Option<WorkspacePath> {
-    let is_library = directory.file_name()?.starts_with(b"py")
-        && directory.parent()?.file_name()?.starts_with(b"lib");
+    let is_library = lowercase_name(directory)?.starts_with(b"py")
+        && lowercase_name(&directory.parent()?)?.starts_with(b"lib");
     directory.ancestors().nth(2).filter(|_| is_library)
+}
+
+fn is_site_directory(directory: &WorkspacePath) -> bool {
+    let name = lowercase_name(directory).unwrap_or_default();
+    SITE_DIRECTORY_NAMES.iter().any(|it| it.as_bytes() == name)
+}
+
+/// The file system may ignore case.
+fn lowercase_name(path: &WorkspacePath) -> Option<Vec<u8>> {
+    path.file_name().map(<[u8]>::to_ascii_lowercase)
 }
 
 /// The directory whose files the metadata of a Python or conda package at `path` can claim.
@@ -65,10 +76,7 @@ pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath
         .take(2)
         .find(|it| has_suffix(it, [".dist-info", ".egg-info"]))?;
     let directory = metadata.parent()?;
-    if !SITE_DIRECTORY_NAMES
-        .iter()
-        .any(|it| as_std_path(&directory).ends_with(it))
-    {
+    if !is_site_directory(&directory) {
         return Some(directory);
     }
     // A `RECORD` also lists scripts and data, anywhere in the prefix.
@@ -78,7 +86,7 @@ pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath
 /// Whether a local directory, which need not exist yet, is shipped without the user's patterns, if it is outside the project.
 pub(super) fn is_installation(directory: &WorkspacePath) -> bool {
     let local = as_std_path(directory);
-    SITE_DIRECTORY_NAMES.iter().any(|it| local.ends_with(it))
+    is_site_directory(directory)
         || local.join("DESCRIPTION").is_file()
         || is_managed_version(local)
         || InstallationPrefix::at(local).is_some()

@@ -39,7 +39,7 @@ pub use self::tool::ExternalToolError;
 use crate::LayerContents;
 
 /// The directories of a prefix in which programs are found.
-const PROGRAM_DIRECTORIES: [&str; 8] = [
+pub const PROGRAM_DIRECTORIES: [&str; 8] = [
     "bin", "condabin", "lib", "lib64", "libexec", "opt", "sbin", "share",
 ];
 

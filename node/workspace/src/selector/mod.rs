@@ -324,7 +324,9 @@ impl FileSelector {
         let mut markers = ENVIRONMENT_MARKERS
             .iter()
             .flat_map(|it| root.join(it.as_bytes()));
+        // The record of a conflict copy has the path at which the task created it.
         markers.any(|it| self.is_kept_on_demand(&it))
+            || root.ancestors().any(|it| original_of_copy(&it).is_some())
     }
 
     /// Has later jobs treat a path as git-ignored. It need not exist.

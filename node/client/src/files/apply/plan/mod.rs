@@ -175,14 +175,18 @@ impl ChangeApplier {
         let mut names = BTreeMap::<_, Vec<_>>::new();
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);
-            let environment =
-                environment_marked_by(target).or_else(|| environment_extended_by(target));
-            if let Some(environment) = environment
-                && !matches!(
+            // At another path, a change of metadata arrives as a copy.
+            let is_copy = change.kind == FileChangeKind::Metadata
+                && *target != change.path
+                && !as_std_path(&change.path).is_dir();
+            let keeps_content = !is_copy
+                && matches!(
                     change.kind,
                     FileChangeKind::Remove | FileChangeKind::Metadata
-                )
-            {
+                );
+            let environment =
+                environment_marked_by(target).or_else(|| environment_extended_by(target));
+            if let Some(environment) = environment.filter(|_| !keeps_content) {
                 keeper.before_defining_environment(&environment);
             }
             let is_executable = change.mode & 0o111 != 0;
@@ -190,6 +194,7 @@ impl ChangeApplier {
                 FileChangeKind::Write { .. } | FileChangeKind::Append { .. } => {
                     keeper.before_writing(target, is_executable);
                 }
+                FileChangeKind::Metadata if is_copy => keeper.before_writing(target, is_executable),
                 // An earlier task may have written it.
                 FileChangeKind::Metadata if is_executable && is_plain_file(target) => {
                     keeper.before_writing(target, true);
