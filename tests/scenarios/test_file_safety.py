@@ -3950,6 +3950,13 @@ class TestPlantedJournals:
         assert_succeeded(self.run_script(machine, script))
         machine.succeed(": > new; grep -rx rows ~/.local/state/swarm/trash")
 
+    @pytest.mark.parametrize("rules", [".swarmignore", ".gitignore"])
+    def test_journal_stays_with_its_private_database(self, machine, rules):
+        machine.write({rules: "db\n", "t/db-wal": "rows\n", "t/other-wal": "1\n"})
+
+        listing = machine.succeed("swarm run --dry-run --once true").stderr
+        assert "other-wal" in listing and "db-wal" not in listing
+
     def test_download_adds_no_journal_to_a_database_of_the_user(self, machine):
         run = self.download(machine, "cp /in/hot db-journal")
         assert_failed(run, "existing database")

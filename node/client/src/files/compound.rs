@@ -5,12 +5,11 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::is_version_control_name;
+pub(super) use swarm_workspace::selector::database_of_journal;
+use swarm_workspace::selector::{JOURNAL_SUFFIXES, is_version_control_name};
 
 use super::tree::as_std_path;
 
-/// What SQLite and DuckDB add to the name of a database for its write-ahead log or rollback journal.
-const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
 /// How SQLite's write-ahead log and an unfinished rollback journal start (its file format, §3 and §4.1).
 const JOURNAL_SIGNATURES: [[u8; 3]; 2] = [[0x37, 0x7f, 0x06], [0xd9, 0xd5, 0x05]];
 /// How a rollback journal ends if it has the name of a super-journal (`writeSuperJournal` in SQLite's `pager.c`).
@@ -31,12 +30,6 @@ pub(super) fn database_companions(path: &WorkspacePath) -> Vec<WorkspacePath> {
             .flat_map(|suffix| WorkspacePath::new([path.as_bytes(), suffix].concat()))
             .collect(),
     }
-}
-
-/// The path of the database, if `path` is named like a journal.
-pub(super) fn database_of_journal(path: &WorkspacePath) -> Option<WorkspacePath> {
-    let mut suffixes = JOURNAL_SUFFIXES.iter();
-    WorkspacePath::new(suffixes.find_map(|it| path.as_bytes().strip_suffix(*it))?).ok()
 }
 
 /// The path of SQLite's write-ahead log, if `path` is named like its index, which holds the locks.

@@ -41,6 +41,9 @@ const CREDENTIAL_PATH_SUFFIXES: [&str; 6] = [
 const CREDENTIAL_SUFFIXES: [&str; 7] =
     [".env", ".jks", ".key", ".keystore", ".p12", ".pem", ".pfx"];
 
+/// What SQLite and DuckDB add to the name of a database for its write-ahead log or rollback journal.
+pub const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
+
 /// A pattern that cannot be parsed, or an ignore file that cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot use the patterns of {origin}")]
@@ -245,7 +248,10 @@ impl IgnoreRules {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<Vec<WorkspacePath>, IgnorePatternError> {
-        if let Some(original) = original_of_copy(path).or_else(|| source_of_bytecode(path)) {
+        let original = original_of_copy(path)
+            .or_else(|| source_of_bytecode(path))
+            .or_else(|| database_of_sidecar(path).filter(|_| !is_directory));
+        if let Some(original) = original {
             let directories = self.excluding_directories(&original, is_directory, named)?;
             if !directories.is_empty() {
                 return Ok(directories);
@@ -424,6 +430,21 @@ fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Opti
         .matched(local_path(working_directory), true)
         .is_none();
     (!matches_project || !pattern.starts_with('/')).then_some(absolute)
+}
+
+/// The local database whose pages a file such as `app.db-wal` has.
+pub(super) fn database_of_sidecar(path: &WorkspacePath) -> Option<WorkspacePath> {
+    database_of_journal(path).filter(|it| local_path(it).is_file())
+}
+
+/// The path of the database, if `path` is named like a journal on any file system.
+pub fn database_of_journal(path: &WorkspacePath) -> Option<WorkspacePath> {
+    let bytes = path.as_bytes();
+    let database = JOURNAL_SUFFIXES.iter().find_map(|suffix| {
+        let (database, end) = bytes.split_at(bytes.len().checked_sub(suffix.len())?);
+        end.eq_ignore_ascii_case(suffix).then_some(database)
+    });
+    WorkspacePath::new(database?).ok()
 }
 
 /// The module from which a file such as `__pycache__/a.cpython-311.pyc` was compiled, and whose constants it has.

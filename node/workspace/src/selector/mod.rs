@@ -39,10 +39,13 @@ use self::former_patterns::FormerPatterns;
 use self::git_rules::GitIgnoreRules;
 pub use self::git_rules::PATTERN_FILES as GIT_PATTERN_FILES;
 pub use self::ignore_rules::{
-    APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, ORIGINAL_SUFFIX,
-    RECOVERY_DIRECTORY_PREFIX, is_credential, is_deleted_file_name, original_name,
+    APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, JOURNAL_SUFFIXES,
+    ORIGINAL_SUFFIX, RECOVERY_DIRECTORY_PREFIX, database_of_journal, is_credential,
+    is_deleted_file_name, original_name,
 };
-use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent, original_of_copy};
+use self::ignore_rules::{
+    IgnoreRules, PatternSense, database_of_sidecar, is_credential_parent, original_of_copy,
+};
 use self::on_demand::OnDemandRecords;
 pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY};
 use self::path_records::PathRecords;
@@ -305,11 +308,12 @@ impl FileSelector {
         is_hidden(path) || self.git_rules.is_ignored(path, is_directory)
     }
 
-    /// Whether git ignores an entry, or it is treated as if: a conflict copy, and what is
+    /// Whether git ignores an entry, or it is treated as if: a conflict copy, an ignored database's journal, and what is
     /// [kept on demand](Self::keep_on_demand). Callers track such ancestors.
     pub fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
         self.git_rules.is_ignored(path, is_directory)
             || original_of_copy(path).is_some()
+            || database_of_sidecar(path).is_some_and(|it| self.git_rules.is_ignored(&it, false))
             || self.on_demand.contains(path)
     }
 
