@@ -753,10 +753,10 @@ class TestUndo:
         machine.succeed("swarm run rm ::: c && swarm undo first")
         machine.succeed("grep -rx text ~/.local/state/swarm/trash/*/undone")
 
-    def test_file_that_is_linked_as_the_index_of_a_journal_is_kept(self, machine):
+    def test_file_that_becomes_the_index_of_a_journal_is_kept(self, machine):
         machine.write({"thesis": "text\n"})
 
-        machine.succeed("swarm run --once ln thesis db-shm && echo > db-shm")
+        machine.succeed("swarm run --once mv thesis db-shm && echo > db-shm")
         machine.succeed("grep -rx text ~/.local/state/swarm/trash")
 
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
@@ -1089,10 +1089,10 @@ os._exit(0) if sys.argv[3:] else connection.close()
     @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize("command, name", [("mv", "b"), ("ln", "a"), ("ln", "b")])
     @pytest.mark.full
-    def test_database_with_a_new_name_is_copied_too(self, machine, command, name):
+    def test_database_with_a_new_name_is_copied_too(self, machine):
         machine.succeed("cp a ../original")
-        machine.write({"step": f"{command} a b; ./sql {name} 'drop table t' crash"})
-        machine.succeed(f"swarm run --once sh step && ./sql {name} 'select 1'")
+        machine.write({"step": "mv a b; ./sql b 'drop table t' crash"})
+        machine.succeed("swarm run --once sh step && ./sql b 'select 1'")
 
         machine.run("swarm undo")
         search = "find . ~/.local -type f -exec cmp -s ../original {} ';' -print"
@@ -1164,7 +1164,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
 
     @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize(
-        "command", ["./sql a vacuum", "'touch a; truncate -s0 a-wal'"]
+        "command", ["./sql a vacuum", "'touch a; truncate -s1 a-wal'"]
     )
     @pytest.mark.full
     def test_old_log_does_not_return_beside_another_database(self, machine, command):
@@ -3900,10 +3900,13 @@ class TestPlantedJournals:
             ("touch x", "ln x t/db-journal"),
             ("touch x", "ln -s ../x t/db-journal"),
             ("touch t/db-wal", "ln t/db-wal x"),
-            ("touch x; ln x new-journal", "mv t/db new"),
+            ("touch x", "ln x later-journal"),
+            ("touch x", "ln x t/db-shm"),
+            ("true", "ln t/db new; cp hot new-journal"),
+            ("true", "ln t/db new; cp hot t/db-journal"),
         ],
     )
-    def test_journal_gets_no_second_name(self, machine, setup, script):
+    def test_journal_and_its_database_have_one_name_each(self, machine, setup, script):
         machine.succeed(setup)
 
         assert_failed(self.run_script(machine, script), "several names")
@@ -3915,6 +3918,8 @@ class TestPlantedJournals:
             "cat hot end > new-journal; echo > new",
             "tail -c 4 end >> half-journal",
             "mv whole t/db-journal",
+            "cat hot end > t/db-JOURNAL",
+            "cat hot end > t/db-journal; chmod 0 t/db-journal",
         ],
     )
     def test_journal_names_no_file_for_deletion(self, machine, script):
@@ -3942,6 +3947,14 @@ class TestPlantedJournals:
         machine.path("t/db-wal").write_bytes(bytes.fromhex("377f0682") + b"rows")
 
         assert_failed(self.run_script(machine, "cp hot t/db-journal"), "`t/db-wal`")
+        assert_failed(self.run_script(machine, ": > t/db-wal"), "`t/db`")
+
+    def test_undo_restores_no_journal_beside_a_newer_log(self, machine):
+        machine.succeed("cp hot t/db-journal")
+        assert_succeeded(self.run_script(machine, "echo blank > t/db-journal"))
+        machine.write({"t/db-wal": "newer rows\n"})
+
+        assert_failed(machine.run("swarm undo"), "`t/db-wal` has changed")
 
     def test_database_is_copied_if_it_moves_to_a_growing_journal(self, machine):
         machine.succeed("cp hot new-journal")
@@ -3949,6 +3962,25 @@ class TestPlantedJournals:
         script = "mv t/db new; echo >> new-journal"
         assert_succeeded(self.run_script(machine, script))
         machine.succeed(": > new; grep -rx rows ~/.local/state/swarm/trash")
+
+    def test_file_is_kept_if_it_becomes_the_journal_of_a_new_one(self, machine):
+        machine.write({"travel-journal": "diary\n"})
+
+        assert_succeeded(self.run_script(machine, "cp hot travel"))
+        machine.succeed("grep -rx diary ~/.local/state/swarm/trash")
+
+    def test_copy_stays_pending_while_the_journal_cannot_be_removed(self, machine):
+        assert_succeeded(self.run_script(machine, "cp hot t/db-journal"))
+        assert machine.run("chmod 600 t/db-journal; swarm undo").exit_code != 0
+
+        machine.run(": > t/db; rm t/db-journal; swarm undo --force")
+        machine.succeed("grep -rx rows .")
+
+    def test_download_adds_no_second_journal_to_an_equal_database(self, machine):
+        machine.write({"t/db-wal": "newer rows\n"})
+
+        run = self.download(machine, "echo rows > db; cp /in/hot db-journal")
+        assert_failed(run, "existing database")
 
     @pytest.mark.parametrize("rules", [".swarmignore", ".gitignore"])
     def test_journal_stays_with_its_private_database(self, machine, rules):
@@ -4093,6 +4125,12 @@ class TestInstalledSoftware:
 
         assert_failed(machine.run("swarm run --once 'sh < step'"), "one that is sent")
 
+
+    def test_touched_journal_is_not_copied_beside_another_log(self, machine):
+        machine.write({"db-journal": "1", "../other/db": "", "../other/db-wal": ""})
+        machine.path("../other/db-wal").write_bytes(bytes.fromhex("377f0682"))
+
+        assert_failed(self.deliver(machine, "touch ::: db-journal"), "`db-wal`")
 
 class TestClientDirectories:
     @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "XDG_CACHE_HOME"])

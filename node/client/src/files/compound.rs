@@ -34,7 +34,9 @@ pub(super) fn database_companions(path: &WorkspacePath) -> Vec<WorkspacePath> {
 
 /// The path of SQLite's write-ahead log, if `path` is named like its index, which holds the locks.
 pub(super) fn journal_of_index(path: &WorkspacePath) -> Option<WorkspacePath> {
-    WorkspacePath::new([path.as_bytes().strip_suffix(b"-shm")?, b"-wal"].concat()).ok()
+    let (database, suffix) = path.as_bytes().split_last_chunk::<4>()?;
+    let is_index = suffix.eq_ignore_ascii_case(b"-shm");
+    is_index.then(|| WorkspacePath::new([database, b"-wal"].concat()).ok())?
 }
 
 /// Whether a local file is a journal without which its database may be incomplete.
@@ -43,13 +45,13 @@ pub(super) fn is_hot_journal(path: &WorkspacePath) -> bool {
         return false;
     };
     // DuckDB's log has no signature.
-    read_bytes(path, 0)
-        .is_some_and(|start| JOURNAL_SIGNATURES.contains(&start) || is_duckdb(&database))
+    let has_signature = |start| JOURNAL_SIGNATURES.contains(&start) || is_duckdb(&database);
+    read_bytes(path, 0).map_or_else(|| is_unreadable(path), has_signature)
 }
 
 /// Whether a local file has the header of SQLite or DuckDB.
 pub(super) fn is_database(path: &WorkspacePath) -> bool {
-    read_bytes(path, 0) == Some(*b"SQLite format 3\0") || is_duckdb(path)
+    read_bytes(path, 0) == Some(*b"SQLite format 3\0") || is_duckdb(path) || is_unreadable(path)
 }
 
 fn is_duckdb(path: &WorkspacePath) -> bool {
@@ -73,8 +75,18 @@ pub(super) fn names_super_journal(path: &WorkspacePath, parts: &[&WorkspacePath]
         let offsets = len.saturating_sub(SUPER_JOURNAL_SIGNATURE.len() as u64)..len;
         Vec::from_iter(offsets.filter_map(|it| read_bytes::<1>(part, it)).flatten())
     };
-    path.as_bytes().ends_with(b"-journal")
-        && Vec::from_iter(parts.iter().flat_map(read_end)).ends_with(&SUPER_JOURNAL_SIGNATURE)
+    path.as_bytes().to_ascii_lowercase().ends_with(b"-journal")
+        && (Vec::from_iter(parts.iter().flat_map(read_end)).ends_with(&SUPER_JOURNAL_SIGNATURE)
+            || parts.iter().any(|it| is_unreadable(it)))
+}
+
+/// Whether a local file has content that its mode hides for now, and that may therefore be anything.
+fn is_unreadable(path: &WorkspacePath) -> bool {
+    let local = as_std_path(path);
+    local
+        .metadata()
+        .is_ok_and(|it| it.is_file() && it.len() > 0)
+        && File::open(local).is_err()
 }
 
 /// Returns `None` unless the path leads to a regular file that is long enough.

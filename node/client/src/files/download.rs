@@ -32,7 +32,7 @@ use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
 use super::apply::has_ignore_rules;
 use super::client_directories::{cache_locations, state_locations};
-use super::compound::{database_of_journal, names_super_journal};
+use super::compound::{database_companions, database_of_journal, names_super_journal};
 use super::destination::{create_destination, resolve_destination};
 use super::installations::{
     directory_claimed_by, environment_extended_by, environment_marked_by, installation_around,
@@ -427,8 +427,13 @@ impl DownloadTarget {
                 "SQLite would delete the file that this journal names as its super-journal",
             ));
         }
-        let is_users_own =
-            |it: &WorkspacePath| as_std_path(it).is_file() && !self.is_downloaded(it);
+        let is_users_own = |database: &WorkspacePath| {
+            let mut files = database_companions(database);
+            files.push(database.clone());
+            files
+                .iter()
+                .any(|it| as_std_path(it).is_file() && !self.is_downloaded(it))
+        };
         match database_of_journal(path).filter(|it| !replace && self.len > 0 && is_users_own(it)) {
             Some(database) => Err(io::Error::other(format!(
                 "as a journal, it would change the existing database `{database}`"

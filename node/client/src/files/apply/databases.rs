@@ -15,7 +15,7 @@ use crate::files::compound::{
 };
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{OriginalFate, RecordedChange};
-use crate::files::tree::{FileStatus, LocalFileKind};
+use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 
 impl TaskPlan {
     /// The journals that are removed or replaced while their databases get new content.
@@ -123,6 +123,14 @@ impl ChangeApplier {
         for database in plan.linked_databases() {
             if !is_kept_anyway(database) {
                 self.keep_snapshot(context, plan, database)?;
+            }
+        }
+        // Opening a new database deletes whatever has the name of its journal.
+        let new_files = plan.all_placements().filter(|it| it.replaces.is_none());
+        let new_databases = new_files.filter(|it| database_of_journal(&it.path).is_none());
+        for journal in new_databases.flat_map(|it| database_companions(&it.path)) {
+            if as_std_path(&journal).is_file() && !is_kept_anyway(&journal) {
+                self.keep_snapshot(context, plan, &journal)?;
             }
         }
         for (journal, staged) in replaced.clone().chain(appended) {

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
-    DirectoryListing, EntryKind, FileChange, FileChangeKind, WorkspaceEntry, WorkspaceManifest,
-    WorkspacePath, WorkspaceTask,
+    DirectoryListing, EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
+    WorkspaceTask,
 };
 use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
@@ -388,31 +388,58 @@ impl ResultPolicy<'_> {
     /// Checks that a database and its journal change only under their own names, by which the other
     /// checks and the trash find the rest.
     fn check_journal_alias(&self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
-        let has_database = |journal: &WorkspacePath| {
-            database_of_journal(journal).is_some_and(|it| {
-                as_std_path(&it).is_file()
-                    || matches!(self.changes.get(&it), Some(FileChangeKind::Link { .. }))
-            })
-        };
         let path = &accepted.target;
-        let is_aliased = match &accepted.change.kind {
-            FileChangeKind::Symlink { .. } => has_database(path),
-            FileChangeKind::Link { source } if !self.is_redirected => {
-                let mut journals = database_companions(path).into_iter();
-                let joins_alias = database_of_journal(path).is_none()
-                    && journals.any(|it| has_other_name(&it) && !self.is_removed(&it));
-                joins_alias
-                    || (!self.is_renamed(source) && (has_database(path) || has_database(source)))
-            }
-            FileChangeKind::Append { .. }
-            | FileChangeKind::Write {
-                keeps_inode: true, ..
-            } => !self.is_redirected && has_other_name(path) && is_database(path),
-            _ => false,
+        // Its database may arrive at any time.
+        let is_journal = |it: &WorkspacePath| {
+            database_of_journal(it)
+                .or_else(|| journal_of_index(it))
+                .is_some()
         };
+        let has_linked_database = self.adds_content(accepted)
+            && database_of_journal(path).is_some_and(|it| self.will_have_other_name(&it));
+        let is_aliased = has_linked_database
+            || match &accepted.change.kind {
+                FileChangeKind::Symlink { .. } => is_journal(path),
+                FileChangeKind::Link { source } if !self.is_redirected => {
+                    !self.is_renamed(source) && (is_journal(path) || is_journal(source))
+                }
+                FileChangeKind::Append { .. }
+                | FileChangeKind::Write {
+                    keeps_inode: true, ..
+                } => !self.is_redirected && has_hard_link(path) && is_database(path),
+                _ => false,
+            };
         match is_aliased {
             true => Err(Refusal::AliasOfJournal),
             false => Ok(()),
+        }
+    }
+
+    /// Whether a change puts any bytes at its target.
+    fn adds_content(&self, accepted: &AcceptedChange<'_>) -> bool {
+        match accepted.change.kind {
+            FileChangeKind::Link { .. } => true,
+            // Another destination receives a copy of a file that it lacks.
+            FileChangeKind::Metadata => {
+                self.is_redirected && !as_std_path(&accepted.target).exists()
+            }
+            _ => accepted.change.content_len() > 0,
+        }
+    }
+
+    /// Whether the file at a path has several hard links after the result.
+    fn will_have_other_name(&self, path: &WorkspacePath) -> bool {
+        match self.changes.get(path) {
+            Some(FileChangeKind::Link { source }) => {
+                !self.is_redirected && !self.is_renamed(source)
+            }
+            Some(
+                FileChangeKind::Remove
+                | FileChangeKind::Write {
+                    keeps_inode: false, ..
+                },
+            ) => false,
+            _ => has_hard_link(path) || self.new_name_counts.contains_key(path),
         }
     }
 
@@ -445,7 +472,7 @@ impl ResultPolicy<'_> {
         &mut self,
         accepted: &AcceptedChange<'_>,
     ) -> Option<WorkspacePath> {
-        if accepted.change.kind == FileChangeKind::Metadata {
+        if accepted.change.kind == FileChangeKind::Metadata && !self.adds_content(accepted) {
             return None;
         }
         let in_workspace = database_companions(&accepted.change.path);
@@ -495,9 +522,13 @@ impl ResultPolicy<'_> {
     ) -> Option<WorkspacePath> {
         let path = &accepted.target;
         let is_file = |it: &WorkspacePath| as_std_path(it).is_file();
-        let written_database = database_of_journal(path).filter(|_| adds_content(accepted.change));
+        let written_database = database_of_journal(path).filter(|_| self.adds_content(accepted));
         // The journal would take effect after that program's next transactions, which the trash lacks.
-        if written_database.is_some() && has_open_companion(path) {
+        let is_locked = |it| has_record_lock(&mut FileTree::default(), it);
+        if written_database
+            .as_ref()
+            .is_some_and(|it| has_open_companion(path) || is_locked(it))
+        {
             return written_database;
         }
         // SQLite may delete one journal when it applies another.
@@ -507,7 +538,9 @@ impl ResultPolicy<'_> {
         });
         let companion = match accepted.change.kind {
             _ if other_journal.is_some() => other_journal,
-            FileChangeKind::Remove => database_of_journal(path)
+            FileChangeKind::Remove
+            | FileChangeKind::CreateDirectory
+            | FileChangeKind::Write { len: 0, .. } => database_of_journal(path)
                 .filter(|it| is_file(it) && is_hot_journal(path))
                 .or_else(|| journal_of_index(path).filter(is_hot_journal)),
             FileChangeKind::Link { .. } => {
@@ -634,15 +667,10 @@ impl ResultPolicy<'_> {
     }
 }
 
-/// Whether a change puts any bytes at its path.
-fn adds_content(change: &FileChange) -> bool {
-    change.content_len() > 0 || matches!(change.kind, FileChangeKind::Link { .. })
-}
-
-/// Whether a local path is a symbolic link, or one of several hard links.
-fn has_other_name(path: &WorkspacePath) -> bool {
+/// Whether a local file has several names.
+fn has_hard_link(path: &WorkspacePath) -> bool {
     let metadata = as_std_path(path).symlink_metadata();
-    metadata.is_ok_and(|it| it.is_symlink() || (it.is_file() && it.nlink() > 1))
+    metadata.is_ok_and(|it| it.is_file() && it.nlink() > 1)
 }
 
 /// Whether a file is an ignore file, or one above it links to it.

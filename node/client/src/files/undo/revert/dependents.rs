@@ -114,7 +114,11 @@ impl<'a> DependentFileFinder<'a> {
                     changed > delivery.started_at
                 })
         };
-        if let Some(companion) = database_companions(path).into_iter().find(is_replaced) {
+        // SQLite may delete one journal when it applies another.
+        let siblings = database_of_journal(path).map(|it| database_companions(&it));
+        let siblings = siblings.into_iter().flatten().filter(|it| it != path);
+        let mut companions = database_companions(path).into_iter().chain(siblings);
+        if let Some(companion) = companions.find(is_replaced) {
             return Err(SkipReason::DatabaseChanged(companion));
         }
         match path

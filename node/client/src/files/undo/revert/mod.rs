@@ -39,7 +39,7 @@ use self::skipped::{SkipReason, StepResult};
 use super::{LoggedRemoval, UndoAction, UndoReport};
 use crate::files::apply::is_open_for_writing;
 use crate::files::attributes::{FileOwner, has_user_attributes};
-use crate::files::compound::database_of_journal;
+use crate::files::compound::{database_companions, database_of_journal};
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
@@ -585,8 +585,10 @@ impl<'a> RunReverter<'a> {
             }
             RecordedChange::Removed(old) => self.revert_removal(change, current, old),
             RecordedChange::Journaled(old) => match current {
-                Some(current) if is_original(&current, old) => Ok(()),
-                Some(_) => Err(SkipReason::Changed),
+                Some(current) if !is_original(&current, old) => Err(SkipReason::Changed),
+                // The next query would still apply the task's journal, so the copy must stay pending.
+                Some(_) if self.has_blocked_companion(change.path) => Err(SkipReason::Consequence),
+                Some(_) => Ok(()),
                 None => Err(SkipReason::Missing),
             },
             RecordedChange::RemovedShared => Err(SkipReason::Consequence),
@@ -640,6 +642,11 @@ impl<'a> RunReverter<'a> {
             _ => false,
         };
         Ok(needs_file || (outermost != *change.path && !is_created(&outermost)))
+    }
+
+    fn has_blocked_companion(&self, path: &WorkspacePath) -> bool {
+        let companions = database_companions(path);
+        companions.iter().any(|it| self.blocked_paths.contains(it))
     }
 
     fn revert_placement(
