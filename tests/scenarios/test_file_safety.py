@@ -1087,7 +1087,6 @@ os._exit(0) if sys.argv[3:] else connection.close()
         machine.succeed(f"./sql a '{self.SCHEMA}'")
 
     @pytest.mark.usefixtures("database")
-    @pytest.mark.parametrize("command, name", [("mv", "b"), ("ln", "a"), ("ln", "b")])
     @pytest.mark.full
     def test_database_with_a_new_name_is_copied_too(self, machine):
         machine.succeed("cp a ../original")
@@ -4028,6 +4027,11 @@ class TestInstalledSoftware:
         assert_failed(run, "installed software", "as an argument")
         machine.succeed("swarm run 'sh -s {} < step' ::: v")
 
+    def test_project_inside_an_environment_can_be_changed(self, machine):
+        machine.write({"v/share/demo/step": "echo > out"})
+
+        machine.succeed("cd v/share/demo; swarm run --once 'sh < step'; test -e out")
+
     def test_environment_can_also_be_named_by_a_word(self, machine):
         machine.write({"step": "echo > $1/bin/tool"})
 
@@ -4126,11 +4130,47 @@ class TestInstalledSoftware:
         assert_failed(machine.run("swarm run --once 'sh < step'"), "one that is sent")
 
 
+class TestOtherDestinations:
+    """The job may be someone else's, so what it names permits nothing there."""
+
+    def deliver(self, machine, arguments):
+        job = machine.detach(arguments)
+        return machine.run(f"cd ../other && swarm attach {job} --to .")
+
+    @pytest.mark.parametrize("target", ["~/diary", "~/letters"])
+    def test_link_to_a_named_path_is_not_followed(self, machine, target):
+        machine.write({"../diary": "1", "../letters/a": "1", "../other/a": ""})
+        assert_succeeded(self.deliver(machine, f"--once ln -s {target} z"))
+
+        run = machine.run("cd ../other && swarm run wc ::: z*")
+        assert_failed(run, "not where it led")
+
+    @pytest.mark.parametrize("path", [".git/hooks/pre-commit", "v/bin/tool"])
+    def test_named_path_is_still_guarded(self, machine, path):
+        for root in (".", "../other"):
+            machine.write({f"{root}/.git/hooks/a": "", f"{root}/v/pyvenv.cfg": ""})
+            machine.write({f"{root}/v/bin/python": "#!/bin/sh\n"})
+        machine.write({"step": "echo > $1"})
+
+        assert_failed(
+            self.deliver(machine, f"'sh -s {{}} < step' ::: {path}"), "refused"
+        )
+
     def test_touched_journal_is_not_copied_beside_another_log(self, machine):
         machine.write({"db-journal": "1", "../other/db": "", "../other/db-wal": ""})
         machine.path("../other/db-wal").write_bytes(bytes.fromhex("377f0682"))
 
         assert_failed(self.deliver(machine, "touch ::: db-journal"), "`db-wal`")
+
+    def test_download_does_not_configure_a_repository(self, machine):
+        command = '["sh", "-c", "mkdir .git; echo > .git/commondir"]'
+        machine.write({"job.toml": f'name = "j"\n[task.t]\ncommand = {command}\n'})
+        machine.write({"t/.git/HEAD": ""})
+
+        assert_failed(
+            machine.run("swarm submit job.toml --get ."), "existing repository"
+        )
+
 
 class TestClientDirectories:
     @pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "XDG_CACHE_HOME"])
@@ -4140,6 +4180,15 @@ class TestClientDirectories:
 
         run = machine.run(f"{variable}=$PWD/t swarm submit job.toml --get .")
         assert_failed(run, "its trash or its records")
+
+    def test_reserved_name_is_refused_in_any_case(self, machine):
+        assert_failed(machine.run("swarm run touch ::: .SWARM-TMP-a"), "swarm")
+        assert not machine.path(".SWARM-TMP-a").exists()
+
+    def test_cache_does_not_become_a_temporary_directory(self, machine):
+        machine.write({"c/CACHEDIR.TAG": CACHE_TAG, "step": "mv c swarm-tmp-abc"})
+
+        assert_failed(machine.run("swarm run --once 'sh < step'"), "swarm keeps")
 
     @pytest.mark.parametrize(
         "link", [".cache/swarm/layers", ".local/state/swarm/projects"]

@@ -174,7 +174,7 @@ impl DownloadTarget {
             self.refuse_reserved_path(&path)?;
             self.refuse_installed_software(&path)?;
             self.refuse_installation_marker(&path)?;
-            self.refuse_git_hook(&path)?;
+            self.refuse_git_file(&path)?;
             refuse_dangling_ignore_file(&path)?;
             self.create_parents(&mut tree, &partial)?;
             self.refuse_symlink(&mut tree, &partial)?;
@@ -467,15 +467,15 @@ impl DownloadTarget {
         }
     }
 
-    /// Fails if git would run a file as a hook of a repository that this download has not created.
-    fn refuse_git_hook(&self, path: &WorkspacePath) -> io::Result<()> {
+    /// Fails if a file would be a hook or the configuration of a repository that this download has not created.
+    fn refuse_git_file(&self, path: &WorkspacePath) -> io::Result<()> {
         match guarded_file(path) {
-            Some((GuardedFile::GitHook, repository))
+            Some((GuardedFile::GitHook | GuardedFile::GitConfiguration, repository))
                 if as_std_path(&repository).exists()
                     && !self.directory.new_directories.lock().contains(&repository) =>
             {
                 Err(io::Error::other(format!(
-                    "git would run it as a hook of the existing repository `{repository}`"
+                    "as a hook or configuration, it could make git run a program in the existing repository `{repository}`"
                 )))
             }
             _ => Ok(()),

@@ -996,7 +996,9 @@ pub fn has_shell_extension(path: &Path) -> bool {
 
 /// Whether a name is that of a trash, or of a temporary file of a delivery.
 pub fn is_reserved_name(name: &[u8]) -> bool {
-    is_trash_name(name) || name.starts_with(STAGING_PREFIX.as_bytes())
+    // The file system may ignore case.
+    let name = name.to_ascii_lowercase();
+    is_trash_name(&name) || name.starts_with(STAGING_PREFIX.as_bytes())
 }
 
 /// Whether a directory with this name holds a repository, whose files are sent only if it is named.

@@ -19,9 +19,8 @@ impl ResultPolicy<'_> {
         accepted: &AcceptedChange<'_>,
     ) -> Result<(), Refusal> {
         let is_changed = match &accepted.change.kind {
-            FileChangeKind::Remove | FileChangeKind::Metadata | FileChangeKind::CreateDirectory => {
-                return Ok(());
-            }
+            FileChangeKind::Remove | FileChangeKind::CreateDirectory => return Ok(()),
+            FileChangeKind::Metadata if !self.adds_content(accepted) => return Ok(()),
             FileChangeKind::Link { source } if !self.is_redirected && !self.is_removed(source) => {
                 self.is_users_software(source)
             }
@@ -64,9 +63,12 @@ impl ResultPolicy<'_> {
         })
     }
 
-    /// Whether the command names `path`, or a directory around it up to `root`.
+    /// Whether the command names `path` or a directory around it up to `root`, or runs in one below that.
+    /// At another destination, the job may be someone else's.
     fn names_part_of(&self, root: &WorkspacePath, path: &WorkspacePath) -> bool {
+        let working_directory = &self.manifest.working_directory;
         let mut inside = path.ancestors().take_while(|it| it.starts_with(root));
-        inside.any(|it| self.is_named(&it))
+        self.is_in_place
+            && inside.any(|it| self.is_named(&it) || (it == *working_directory && it != *root))
     }
 }

@@ -243,6 +243,12 @@ impl ChangeApplier {
             check_again(&mut policy)?;
         }
         self.warnings.append(&mut warnings);
+        // The job may be someone else's, so what it names says nothing about this machine's files.
+        if let Some(root) = self.layout.root() {
+            for link in &mut policy.approved_links {
+                link.destination.take_if(|it| !it.starts_with(root));
+            }
+        }
         Ok(policy.approved_links)
     }
 }
@@ -258,12 +264,7 @@ impl ResultPolicy<'_> {
             FileChangeKind::Remove | FileChangeKind::Metadata | FileChangeKind::CreateDirectory => {
                 false
             }
-            _ if target
-                .parent()
-                .is_some_and(|it| it.components().any(is_temporary)) =>
-            {
-                true
-            }
+            _ if target.components().any(is_temporary) => true,
             _ => paths.any(|it| it.starts_with(target) || target.starts_with(it)),
         }
     }
@@ -593,10 +594,8 @@ impl ResultPolicy<'_> {
         let is_named = path
             .ancestors()
             .any(|it| self.is_granted(&it) && guarded_file(&it) == guarded_file(path));
-        // Elsewhere, it is another file than the named one, and its directory has other entries.
-        let is_intended = (is_named
-            && (*path == accepted.target || guard != GuardedFile::IgnoreFile))
-            || (!self.is_redirected && self.is_removed(&owner));
+        // Elsewhere, it is another file than the named one, and the job may be someone else's.
+        let is_intended = !self.is_redirected && (is_named || self.is_removed(&owner));
         let mut exists = |path| self.tree.status(path).is_ok_and(|it| it.is_some());
         let is_harmless = match guard {
             // A new ignore file can only exclude more.
