@@ -3427,6 +3427,29 @@ class TestLaterRuns:
         assert_failed(machine.run(f"swarm attach {job}"), "`d`")
         assert machine.path("d/.swarmignore").exists()
 
+    @pytest.mark.parametrize(
+        "name, options",
+        [
+            ("{9}../diary", "-q"),
+            (".{9}./diary", ""),
+            ("x=~/diary", ""),
+            ("[.]./diary", ""),
+            ("y ../diary", ""),
+        ],
+    )
+    def test_word_from_a_wildcard_becomes_no_other_path(self, machine, name, options):
+        machine.write({"../diary": "canary\n", name: ""})
+        directory = shlex.quote(os.path.dirname(name))
+        line = f"shopt -s dotglob; swarm run {options} grep {{}} */* ::: canary"
+
+        run = machine.run(f"chmod 444 {directory}; {line}; chmod 755 {directory}")
+        assert "is the name of a file" in run.stderr and "canary" not in run.stdout
+
+    def test_stray_file_named_like_a_replacement_string_is_harmless(self, machine):
+        machine.write({"{}": "", "a~": "1\n"})
+
+        assert machine.succeed("swarm run cat a~ {} ::: a~").stdout == "1\n1\n"
+
     @pytest.mark.parametrize("key", ["../.aws/credentials", "../other/a.key"])
     def test_split_file_name_sends_no_credential(self, machine, key):
         machine.write({key: "private", f"a/x\n{key}": "", f"b/x {key}.gz": ""})

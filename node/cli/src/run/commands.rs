@@ -28,7 +28,8 @@ use tempfile::TempDir;
 
 use super::calling_shell::dialect_warnings;
 use super::private_items::{
-    reject_parsed_file_names, reject_private_items, reject_separator_files,
+    reject_parsed_file_names, reject_private_items, reject_replaced_file_names,
+    reject_separator_files,
 };
 use super::program::{ITEMS_SEPARATOR, with_interpreter};
 use super::software::SubmitterShell;
@@ -72,6 +73,7 @@ impl CommandList {
         if !args.parallel.quotes_words {
             reject_parsed_file_names(&words, shell)?;
         }
+        reject_replaced_file_names(&words, shell)?;
         let input_files = swarm_parallel::input_files(&args.parallel, &words);
         let input_files = input_files.map_err(expand_error)?;
         for path in input_files.iter().chain(&args.stdin) {

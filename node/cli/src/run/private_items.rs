@@ -8,12 +8,13 @@ use std::path::{Component, Path};
 
 use swarm_api::{ApiError, ErrorCode};
 use swarm_parallel::{ExpandedCommand, is_separator};
+use swarm_workspace::capture::may_exist;
 
 use super::software::SubmitterShell;
 use super::url_items::UrlItems;
 
-/// The characters that end a word, quote, or start an expansion other than a wildcard.
-const SHELL_METACHARACTERS: &[u8] = b" \t\n;&|<>()$`'\"\\";
+/// The characters that end a word, quote, or start an expansion wherever they are.
+const SHELL_METACHARACTERS: &[u8] = b" \t\n;&|<>()$`'\"\\*?";
 
 /// Fails if an input source has both a private path and a URL. If commands have groups of items, positions do not tell the sources apart, so all
 /// items count as one source.
@@ -98,12 +99,45 @@ pub(super) fn reject_parsed_file_names(
 
 fn has_shell_syntax(word: &[u8]) -> bool {
     let has_brace_expansion = word.contains(&b'{') && word.contains(&b',');
-    has_brace_expansion || word.iter().any(|it| SHELL_METACHARACTERS.contains(it))
+    let has_character_class = word.contains(&b'[') && word.contains(&b']');
+    let has_tilde_expansion = word.windows(2).any(|it| matches!(it, b"=~" | b":~"));
+    has_brace_expansion
+        || has_character_class
+        || has_tilde_expansion
+        || word.iter().any(|it| SHELL_METACHARACTERS.contains(it))
+}
+
+/// Fails if a word of the command names a file, but has a replacement string among other text, which
+/// even `-q` does not protect. A name such as `{9}..` would become any path.
+pub(super) fn reject_replaced_file_names(
+    words: &[OsString],
+    shell: &SubmitterShell,
+) -> Result<(), ApiError> {
+    let mut command = words
+        .iter()
+        .take_while(|it| !is_separator(it.as_encoded_bytes()));
+    match command.find(|it| has_inner_braces(it.as_encoded_bytes()) && is_file_name(it, shell)) {
+        None => Ok(()),
+        Some(word) => {
+            let word = word.display();
+            let message = format!(
+                "`{word}` is the name of a file, but its braces may be a replacement string"
+            );
+            Err(ApiError::new(ErrorCode::Usage, message)
+                .hint("rename or remove that file, or put the files after `:::`"))
+        }
+    }
+}
+
+/// Whether a word has a pair of braces, and is more than that. A stray file named `{}` is common.
+fn has_inner_braces(word: &[u8]) -> bool {
+    let closing = word.iter().position(|it| *it == b'}');
+    let is_one_pair = word.starts_with(b"{") && closing == Some(word.len() - 1);
+    word.contains(&b'{') && closing.is_some() && !is_one_pair
 }
 
 fn is_file_name(word: &OsString, shell: &SubmitterShell) -> bool {
-    let path = shell.working_directory.join(word);
-    path.symlink_metadata().is_ok()
+    may_exist(&shell.working_directory.join(word))
 }
 
 /// Whether a path exists, and is hidden or not strictly inside the working directory.

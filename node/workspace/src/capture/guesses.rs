@@ -118,7 +118,8 @@ impl WorkspacePlanner<'_> {
     }
 }
 
-fn may_exist(path: &Path) -> bool {
+/// Whether a wildcard can have produced a path, even one that cannot be examined.
+pub fn may_exist(path: &Path) -> bool {
     let is_too_long = |path: &Path| path.as_os_str().len() > WORKSPACE_PATH_BYTES_MAX;
     let mut too_long = path.ancestors().take_while(|it| is_too_long(it));
     if too_long.any(|it| it.file_name().unwrap_or_default().len() > FILE_NAME_BYTES_MAX) {

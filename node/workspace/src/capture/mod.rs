@@ -59,6 +59,7 @@ pub use self::environment::{
     is_credential_variable,
 };
 pub use self::error::CaptureError;
+pub use self::guesses::may_exist;
 pub use self::in_place::{InPlaceCaptureError, capture_in_place};
 pub use self::listing::{
     LISTED_ENTRIES_MAX, UNNAMED_BYTES_MAX, UNNAMED_FILES_MAX, WORKING_DIRECTORY_ENTRIES_MAX,
