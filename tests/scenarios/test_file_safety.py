@@ -3450,6 +3450,14 @@ class TestLaterRuns:
 
         assert machine.succeed("swarm run cat a~ {} ::: a~").stdout == "1\n1\n"
 
+    def test_sourced_file_outside_the_project_counts_as_a_tasks(self, machine):
+        machine.write({"../lib/common.inc": "#!/bin/sh\n", "../keys.sh": "true\n"})
+        machine.write({"run": "#!/bin/sh\n. ../lib/common.inc\n"})
+        machine.write({"plant": "echo 'false && . ~/keys.sh' >> $1"})
+        machine.succeed("swarm run 'sh -s {} < plant' ::: ../lib/common.inc")
+
+        assert "a task may have written" in machine.run("swarm run --once ./run").stderr
+
     @pytest.mark.parametrize("key", ["../.aws/credentials", "../other/a.key"])
     def test_split_file_name_sends_no_credential(self, machine, key):
         machine.write({key: "private", f"a/x\n{key}": "", f"b/x {key}.gz": ""})

@@ -387,8 +387,8 @@ impl FileSelector {
         let local = local_path(path);
         // The user may make a file without an extension executable.
         let is_script = is_executable || has_shell_extension(local) || local.extension().is_none();
-        let is_outer_module = path.as_bytes().ends_with(b".py") && !self.is_in_project(path);
-        match is_script || is_outer_module {
+        // Only in the project does a file without a record count as a task's.
+        match is_script || !self.is_in_project(path) {
             true => self.delivered_scripts.add(state_directory, path),
             false => Ok(()),
         }
