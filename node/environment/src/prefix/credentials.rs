@@ -1,5 +1,6 @@
 //! Recognizes the files that are not shipped because they may hold credentials.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read as _;
@@ -47,6 +48,7 @@ pub fn withhold_files(
     }
     let roots = source_root.zip(real_root.as_deref());
     let mut withheld = Vec::new();
+    let mut planted_directories = HashMap::new();
     layer.entries.retain(|destination, entry| {
         let LayerEntry::Local(source) = entry else {
             return true;
@@ -63,7 +65,14 @@ pub fn withhold_files(
                     linked.find_map(|it| withholds_linked_module(&mut selector, &it))
                 })
             }
-            None if source == destination => None,
+            None if source == destination => {
+                let directory = source.parent().unwrap_or(source);
+                let is_planted = *planted_directories
+                    .entry(directory.to_owned())
+                    .or_insert_with(|| has_delivered_link(&mut selector, directory));
+                let location = is_planted.then(|| source.canonicalize().ok()).flatten();
+                location.and_then(|it| withholds_planted_link(&mut selector, destination, &it))
+            }
             None if is_within_credential(source) && !is_within_credential(destination) => {
                 Some(WithheldFileReason::Credential)
             }
@@ -96,6 +105,13 @@ fn withholds_linked_module(selector: &mut FileSelector, path: &Path) -> Option<W
         Ok(NamedPath::Disguised { reason, .. }) => Some(reason),
         _ => None,
     }
+}
+
+fn has_delivered_link(selector: &mut FileSelector, path: &Path) -> bool {
+    let links = links_on_the_way(path);
+    links
+        .iter()
+        .any(|(link, _)| selector.is_delivered_link(link))
 }
 
 /// Why a file that a package has at `path` is not shipped, if a task's link leads to its `source`.

@@ -184,6 +184,13 @@ impl<'a> ProgramSelection<'a> {
         if !self.visited_prefixes.insert(prefix.path.clone()) {
             return Ok(());
         }
+        if self
+            .root
+            .route(&prefix.path)
+            .is_some_and(|it| self.has_delivered_link(&it))
+        {
+            self.check_links(&prefix.path)?;
+        }
         let contents = prefix.contents(self.prefix_options())?;
         for (name, value) in &contents.variables {
             self.pass_variable(name, value.as_ref());
