@@ -802,7 +802,9 @@ impl ChangeApplier {
         context: &PlanContext<'_>,
         directory: &WorkspacePath,
     ) -> Result<bool, ApplyError> {
-        let names = self.tree.list(directory).unwrap_or_default();
+        let Ok(names) = self.tree.list(directory) else {
+            return Ok(false);
+        };
         let children = names.iter().map(|name| directory.join(name).ok());
         let caches: Option<Vec<_>> = children
             .filter(|child| !child.as_ref().is_some_and(is_ignore_file))
