@@ -4193,8 +4193,9 @@ class TestOtherDestinations:
 
         assert_failed(self.deliver(machine, "touch ::: db-journal"), "`db-wal`")
 
-    def test_download_does_not_configure_a_repository(self, machine):
-        command = '["sh", "-c", "mkdir .git; echo > .git/commondir"]'
+    @pytest.mark.parametrize("name", ["commondir", "shallow"])
+    def test_download_does_not_change_a_repository(self, machine, name):
+        command = f'["sh", "-c", "mkdir .git; echo > .git/{name}"]'
         machine.write({"job.toml": f'name = "j"\n[task.t]\ncommand = {command}\n'})
         machine.write({"t/.git/HEAD": ""})
 

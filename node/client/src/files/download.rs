@@ -25,8 +25,8 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, GuardedFile, IGNORE_FILE_NAME, STAGING_PREFIX, guarded_file, has_shell_extension,
-    is_ignore_file, is_node_data_directory, is_reserved_name,
+    FileSelector, IGNORE_FILE_NAME, STAGING_PREFIX, has_shell_extension, is_ignore_file,
+    is_node_data_directory, is_reserved_name,
 };
 use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
@@ -467,18 +467,22 @@ impl DownloadTarget {
         }
     }
 
-    /// Fails if a file would be a hook or the configuration of a repository that this download has not created.
+    /// Fails if a file would be part of a repository that this download has not created. Git runs its
+    /// hooks, and prunes its history as files such as `shallow` say.
     fn refuse_git_file(&self, path: &WorkspacePath) -> io::Result<()> {
-        match guarded_file(path) {
-            Some((GuardedFile::GitHook | GuardedFile::GitConfiguration, repository))
-                if as_std_path(&repository).exists()
-                    && !self.directory.new_directories.lock().contains(&repository) =>
-            {
-                Err(io::Error::other(format!(
-                    "as a hook or configuration, it could make git run a program in the existing repository `{repository}`"
-                )))
-            }
-            _ => Ok(()),
+        // The file system may ignore case.
+        let is_repository = |it: &WorkspacePath| {
+            it.file_name()
+                .is_some_and(|it| it.eq_ignore_ascii_case(b".git"))
+        };
+        let is_users_own = |it: &WorkspacePath| {
+            as_std_path(it).exists() && !self.directory.new_directories.lock().contains(it)
+        };
+        match path.ancestors().filter(is_repository).find(is_users_own) {
+            Some(repository) => Err(io::Error::other(format!(
+                "it would change the hooks or the state of the existing repository `{repository}`"
+            ))),
+            None => Ok(()),
         }
     }
 
