@@ -3972,6 +3972,15 @@ class TestPlantedJournals:
 
         assert_failed(machine.run("swarm run --once 'sh < step' 7<> t/db"), "`t/db`")
 
+    @pytest.mark.parametrize(
+        "script", [": > t/db-journal", "mv t/db-shm x", "ln -sf ../hot t/db"]
+    )
+    def test_files_of_an_open_database_stay(self, machine, script):
+        machine.write({"t/db-journal": "\0" * 512, "t/db-shm": "locks", "step": script})
+
+        run = machine.run("swarm run --once 'sh < step' 7<> t/db 8<> t/db-shm")
+        assert_failed(run, "conflict")
+
     def test_database_gets_no_second_journal(self, machine):
         machine.write({"t/db-wal": ""})
         machine.path("t/db-wal").write_bytes(bytes.fromhex("377f0682") + b"rows")

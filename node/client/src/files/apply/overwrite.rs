@@ -23,7 +23,7 @@ use super::originals::PlanContext;
 use super::problem::ConflictCause;
 use super::{ApplyError, ChangeApplier, interruption_point};
 use crate::files::attributes::has_extended_attributes;
-use crate::files::compound::database_companions;
+use crate::files::compound::{database_companions, journal_of_index};
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
 use crate::files::trash::roots::DiskSpace;
@@ -260,12 +260,16 @@ pub(super) fn find_file_open_for_writing(directory: &WorkspacePath) -> Option<Wo
     paths.find(|it| is_open_for_writing(&mut tree, it))
 }
 
-/// Whether the journal of a database, or the database of a journal, is open for writing. Its program
+/// Whether the journal of a database, or the database of a journal or its index, is open for writing. Its program
 /// finds the other file by name.
 pub(in crate::files) fn has_open_companion(path: &WorkspacePath) -> bool {
-    database_companions(path).iter().any(|companion| {
-        as_std_path(companion).is_file() && is_open_for_writing(&mut FileTree::default(), companion)
-    })
+    let journal = journal_of_index(path);
+    database_companions(journal.as_ref().unwrap_or(path))
+        .iter()
+        .any(|companion| {
+            as_std_path(companion).is_file()
+                && is_open_for_writing(&mut FileTree::default(), companion)
+        })
 }
 
 /// Whether another process holds a POSIX lock on any part of a regular file.

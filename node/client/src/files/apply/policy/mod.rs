@@ -447,7 +447,9 @@ impl ResultPolicy<'_> {
     fn removes_file_being_written(&mut self, accepted: &AcceptedChange<'_>) -> bool {
         matches!(
             accepted.change.kind,
-            FileChangeKind::Remove | FileChangeKind::CreateDirectory
+            FileChangeKind::Remove
+                | FileChangeKind::CreateDirectory
+                | FileChangeKind::Symlink { .. }
         ) && accepted
             .baseline
             .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
@@ -461,7 +463,9 @@ impl ResultPolicy<'_> {
         accepted.baseline.is_some()
             && matches!(
                 accepted.change.kind,
-                FileChangeKind::Write { .. } | FileChangeKind::Link { .. }
+                FileChangeKind::Write { .. }
+                    | FileChangeKind::Link { .. }
+                    | FileChangeKind::Symlink { .. }
             )
             && has_record_lock(self.tree, &accepted.target)
     }
@@ -524,13 +528,14 @@ impl ResultPolicy<'_> {
         let path = &accepted.target;
         let is_file = |it: &WorkspacePath| as_std_path(it).is_file();
         let written_database = database_of_journal(path).filter(|_| self.adds_content(accepted));
-        // The journal would take effect after that program's next transactions, which the trash lacks.
-        let is_locked = |it| has_record_lock(&mut FileTree::default(), it);
-        if written_database
-            .as_ref()
-            .is_some_and(|it| has_open_companion(path) || is_locked(it))
+        // A program needs its own journal, and a task's would take effect after transactions that the trash lacks.
+        let is_locked = |it: &_| has_record_lock(&mut FileTree::default(), it);
+        let changes_journal =
+            written_database.is_some() || accepted.change.kind != FileChangeKind::Metadata;
+        if let Some(database) = database_of_journal(path).filter(|_| changes_journal)
+            && (has_open_companion(path) || is_locked(&database))
         {
-            return written_database;
+            return Some(database);
         }
         // SQLite may delete one journal when it applies another.
         let other_journal = written_database.and_then(|database| {
