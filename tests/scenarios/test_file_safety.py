@@ -3454,6 +3454,7 @@ class TestLaterRuns:
         machine.write({"../lib/common.inc": "#!/bin/sh\n", "../keys.sh": "true\n"})
         machine.write({"run": "#!/bin/sh\n. ../lib/common.inc\n"})
         machine.write({"plant": "echo 'false && . ~/keys.sh' >> $1"})
+        machine.succeed("chmod -x ../lib/common.inc")
         machine.succeed("swarm run 'sh -s {} < plant' ::: ../lib/common.inc")
 
         assert "a task may have written" in machine.run("swarm run --once ./run").stderr
@@ -3994,6 +3995,7 @@ class TestPlantedJournals:
         machine.write({"t/db-wal": "newer rows\n"})
 
         assert_failed(machine.run("swarm undo"), "`t/db-wal` has changed")
+        assert machine.read("t/db-journal") == "blank\n"
 
     def test_database_is_copied_if_it_moves_to_a_growing_journal(self, machine):
         machine.succeed("cp hot new-journal")
