@@ -4198,6 +4198,20 @@ class TestOtherDestinations:
             self.deliver(machine, f"'sh -s {{}} < step' ::: {path}"), "refused"
         )
 
+    def test_private_directory_is_not_opened_to_other_users(self, machine):
+        machine.succeed("mkdir -p .aws ../other; mkdir -m 700 ../other/.aws")
+
+        assert_failed(self.deliver(machine, "chmod 777 ::: .aws"), "other users")
+
+    def test_working_directory_of_the_job_lifts_no_pattern(self, machine):
+        machine.write({"../other/.swarmignore": "/secret\n"})
+        line = "mkdir ../other/secret; cd ../other/secret; swarm -o id run --detach"
+        machine.write({"../step": "echo > notes; ln -s notes secret"})
+        job = machine.succeed(f"{line} --once sh ../../step").stdout.strip()
+        machine.succeed(f"swarm wait {job}; rmdir ../other/secret")
+
+        assert_failed(machine.run(f"swarm attach {job} --to ../other"), "refused")
+
     def test_touched_journal_is_not_copied_beside_another_log(self, machine):
         machine.write({"db-journal": "1", "../other/db": "", "../other/db-wal": ""})
         machine.path("../other/db-wal").write_bytes(bytes.fromhex("377f0682"))

@@ -24,11 +24,15 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
+use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::{ClaimedEffect, FileVersion};
 use crate::files::installations::{
     directory_claimed_by, environment_marked_by, is_installation, package_marked_by,
 };
 use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
+
+/// The permission bits for other users than the owner.
+const GROUP_AND_OTHERS: u32 = 0o077;
 
 impl ResultPolicy<'_> {
     /// Checks that the file or cache at `source` may also be, or move to, `path`.
@@ -408,7 +412,6 @@ impl ResultPolicy<'_> {
     /// more access to the home directory, unless that is an item. A withheld file outside the project must not
     /// become a program either, since those are shipped.
     pub(super) fn check_new_mode(&mut self, change: &FileChange) -> Result<(), Refusal> {
-        const GROUP_AND_OTHERS: u32 = 0o077;
         const EXECUTABLE: u32 = 0o111;
 
         let path = match &change.kind {
@@ -439,6 +442,27 @@ impl ResultPolicy<'_> {
                 .withheld_region(path, entry.is_directory())
                 .is_some_and(|it| !self.is_named(&it) && !self.is_named(path));
         match is_private || self.manifest.home.as_ref() == Some(path) {
+            true => Err(Refusal::WidenedMode),
+            false => Ok(()),
+        }
+    }
+
+    /// Like [`Self::check_new_mode`], for another destination, whose modes the workspace does not have.
+    pub(super) fn check_mode_at_destination(
+        &mut self,
+        accepted: &AcceptedChange<'_>,
+    ) -> Result<(), Refusal> {
+        let (change, path) = (accepted.change, &accepted.target);
+        let may_widen = !self.is_in_place
+            && change.kind == FileChangeKind::Metadata
+            && change.mode & GROUP_AND_OTHERS != 0
+            && accepted.baseline.is_none_or(|it| it.mode != change.mode);
+        let is_widened = may_widen
+            && self.local_status(path).is_some_and(|old| {
+                old.mode & GROUP_AND_OTHERS == 0
+                    && self.withheld_region(path, old.is_directory()).is_some()
+            });
+        match is_widened {
             true => Err(Refusal::WidenedMode),
             false => Ok(()),
         }
@@ -570,9 +594,11 @@ impl ResultPolicy<'_> {
         path: &WorkspacePath,
         is_directory: bool,
     ) -> Option<WorkspacePath> {
-        let working_directory = &self.manifest.working_directory;
+        // Someone else's job can have any working directory.
+        let destination = self.destination.filter(|it| path.starts_with(it));
+        let project = destination.unwrap_or(&self.manifest.working_directory);
         path.ancestors()
-            .take_while(|it| !working_directory.starts_with(it))
+            .take_while(|it| !project.starts_with(it))
             .filter(|it| !it.file_name().is_some_and(is_version_control_name))
             .find(|it| self.is_withheld(it, is_directory || it != path, None))
     }

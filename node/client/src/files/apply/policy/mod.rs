@@ -65,6 +65,8 @@ struct ResultPolicy<'a> {
     tree: &'a mut FileTree,
     /// Whether workspace paths are local paths, so that a result can draw on unsent files.
     is_in_place: bool,
+    /// The directory that receives the results, unless they are delivered in place.
+    destination: Option<&'a WorkspacePath>,
     /// Whether changes go elsewhere than to their workspace paths.
     is_redirected: bool,
     /// The job's own patterns, or none: a later run may have other options.
@@ -174,6 +176,7 @@ impl ChangeApplier {
             claims: self.journal.claims(),
             tree: &mut self.tree,
             is_in_place: self.layout.is_in_place(),
+            destination: self.layout.root(),
             is_redirected: !self.layout.is_in_place() || result.subdirectory.is_some(),
             excludes: &[],
             selector: None,
@@ -314,6 +317,7 @@ impl ResultPolicy<'_> {
             return Err(Refusal::TildeAsName);
         }
         self.check_new_mode(accepted.change)?;
+        self.check_mode_at_destination(accepted)?;
         self.check_journal_alias(accepted)?;
         self.check_exposure(accepted)?;
         self.check_installed_software(accepted)
