@@ -82,10 +82,7 @@ pub(super) fn reject_parsed_file_names(
     words: &[OsString],
     shell: &SubmitterShell,
 ) -> Result<(), ApiError> {
-    let mut command = words
-        .iter()
-        .take_while(|it| !is_separator(it.as_encoded_bytes()));
-    match command.find(|it| has_shell_syntax(it.as_encoded_bytes()) && is_file_name(it, shell)) {
+    match find_file_in_command(words, shell, has_shell_syntax) {
         None => Ok(()),
         Some(word) => {
             let word = word.display();
@@ -113,10 +110,7 @@ pub(super) fn reject_replaced_file_names(
     words: &[OsString],
     shell: &SubmitterShell,
 ) -> Result<(), ApiError> {
-    let mut command = words
-        .iter()
-        .take_while(|it| !is_separator(it.as_encoded_bytes()));
-    match command.find(|it| has_inner_braces(it.as_encoded_bytes()) && is_file_name(it, shell)) {
+    match find_file_in_command(words, shell, has_inner_braces) {
         None => Ok(()),
         Some(word) => {
             let word = word.display();
@@ -134,6 +128,18 @@ fn has_inner_braces(word: &[u8]) -> bool {
     let closing = word.iter().position(|it| *it == b'}');
     let is_one_pair = word.starts_with(b"{") && closing == Some(word.len() - 1);
     word.contains(&b'{') && closing.is_some() && !is_one_pair
+}
+
+/// The first word before the items that `is_altered` on its way to the task, and that names a file.
+fn find_file_in_command<'a>(
+    words: &'a [OsString],
+    shell: &SubmitterShell,
+    is_altered: fn(&[u8]) -> bool,
+) -> Option<&'a OsString> {
+    let mut command = words
+        .iter()
+        .take_while(|it| !is_separator(it.as_encoded_bytes()));
+    command.find(|it| is_altered(it.as_encoded_bytes()) && is_file_name(it, shell))
 }
 
 fn is_file_name(word: &OsString, shell: &SubmitterShell) -> bool {
