@@ -2,9 +2,10 @@
 //! damage the trash, lose another program's writes, make git run a program, or make a later run send
 //! a private file.
 //!
-//! See also: `exposure` follows withheld files to their new names, `symlinks` checks new links, and
-//! `installed_software` protects the user's environments.
+//! See also: `databases` protects open files and journals, `exposure` follows withheld files to their new
+//! names, `symlinks` checks new links, and `installed_software` protects the user's environments.
 
+mod databases;
 mod exposure;
 mod installed_software;
 pub(super) mod spellings;
@@ -25,17 +26,13 @@ use swarm_workspace::selector::{
 };
 use swarm_workspace::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory_name};
 
-use super::overwrite::{has_open_companion, has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::unsent_state::find_removal_by_unsent_state;
 use super::validate::AcceptedChange;
-use super::version::{ClaimedEffect, PathClaim};
+use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
 use crate::files::client_directories::{cache_locations, locations_of};
-use crate::files::compound::{
-    database_companions, database_of_journal, is_database, is_hot_journal, journal_of_index,
-};
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
+use crate::files::tree::{FileStatus, FileTree, as_std_path};
 
 /// What the checks of all results of a run have in common.
 pub(super) struct PolicyContext {
@@ -185,19 +182,8 @@ impl ChangeApplier {
         let mut warnings = Vec::new();
         for change in accepted.iter().flatten() {
             let problem = |kind| self.layout.problem(&change.target, kind);
-            if policy.removes_file_being_written(change) {
-                return Err(problem(ProblemKind::OpenForWriting));
-            }
-            if let Some(companion) = policy
-                .changed_database_companion(change)
-                .or_else(|| policy.mismatched_database_companion(change))
-            {
-                return Err(problem(ProblemKind::DatabaseChanged(
-                    self.layout.display(&companion),
-                )));
-            }
-            if policy.replaces_locked_file(change) {
-                return Err(problem(ProblemKind::Locked));
+            if let Some(conflict) = policy.find_database_conflict(change, &self.layout) {
+                return Err(problem(conflict));
             }
             policy
                 .check(change)
@@ -390,180 +376,6 @@ impl ResultPolicy<'_> {
         }
     }
 
-    /// Checks that a database and its journal change only under their own names, by which the other
-    /// checks and the trash find the rest.
-    fn check_journal_alias(&self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
-        let path = &accepted.target;
-        // Its database may arrive at any time.
-        let is_journal = |it: &WorkspacePath| {
-            database_of_journal(it)
-                .or_else(|| journal_of_index(it))
-                .is_some()
-        };
-        let has_linked_database = self.adds_content(accepted)
-            && database_of_journal(path).is_some_and(|it| self.will_have_other_name(&it));
-        let is_aliased = has_linked_database
-            || match &accepted.change.kind {
-                FileChangeKind::Symlink { .. } => is_journal(path),
-                FileChangeKind::Link { source } if !self.is_redirected => {
-                    !self.is_renamed(source) && (is_journal(path) || is_journal(source))
-                }
-                FileChangeKind::Append { .. }
-                | FileChangeKind::Write {
-                    keeps_inode: true, ..
-                } => !self.is_redirected && has_hard_link(path) && is_database(path),
-                _ => false,
-            };
-        match is_aliased {
-            true => Err(Refusal::AliasOfJournal),
-            false => Ok(()),
-        }
-    }
-
-    /// Whether a change puts any bytes at its target.
-    fn adds_content(&self, accepted: &AcceptedChange<'_>) -> bool {
-        match accepted.change.kind {
-            FileChangeKind::Link { .. } => true,
-            // Another destination receives a copy of a file that it lacks.
-            FileChangeKind::Metadata => {
-                self.is_redirected && !as_std_path(&accepted.target).exists()
-            }
-            _ => accepted.change.content_len() > 0,
-        }
-    }
-
-    /// Whether the file at a path has several hard links after the result.
-    fn will_have_other_name(&self, path: &WorkspacePath) -> bool {
-        match self.changes.get(path) {
-            Some(FileChangeKind::Link { source }) => {
-                !self.is_redirected && !self.is_renamed(source)
-            }
-            Some(
-                FileChangeKind::Remove
-                | FileChangeKind::Write {
-                    keeps_inode: false, ..
-                },
-            ) => false,
-            _ => has_hard_link(path) || self.new_name_counts.contains_key(path),
-        }
-    }
-
-    fn removes_file_being_written(&mut self, accepted: &AcceptedChange<'_>) -> bool {
-        matches!(
-            accepted.change.kind,
-            FileChangeKind::Remove
-                | FileChangeKind::CreateDirectory
-                | FileChangeKind::Symlink { .. }
-        ) && accepted
-            .baseline
-            .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
-            && (!self.new_name_counts.contains_key(&accepted.change.path)
-                || has_open_companion(&accepted.target))
-            && is_open_for_writing(self.tree, &accepted.target)
-    }
-
-    /// A database engine that holds a lock trusts its cache, and would mix that into the new content.
-    fn replaces_locked_file(&mut self, accepted: &AcceptedChange<'_>) -> bool {
-        accepted.baseline.is_some()
-            && matches!(
-                accepted.change.kind,
-                FileChangeKind::Write { .. }
-                    | FileChangeKind::Link { .. }
-                    | FileChangeKind::Symlink { .. }
-            )
-            && has_record_lock(self.tree, &accepted.target)
-    }
-
-    /// The journal of a changed database, or the database of a changed journal, if a local program has
-    /// written to that since the submission. Also a journal that the task leaves behind, since SQLite
-    /// would delete it, and the trash would then have only half of the database.
-    fn changed_database_companion(
-        &mut self,
-        accepted: &AcceptedChange<'_>,
-    ) -> Option<WorkspacePath> {
-        if accepted.change.kind == FileChangeKind::Metadata && !self.adds_content(accepted) {
-            return None;
-        }
-        let in_workspace = database_companions(&accepted.change.path);
-        let mut companions = database_companions(&accepted.target)
-            .into_iter()
-            .zip(in_workspace);
-        let found = companions.find(|(local, companion)| {
-            let Some(status) = self.local_status(local) else {
-                return false;
-            };
-            let is_newer = match self.manifest.entry(self.task, companion) {
-                // The times of a copy say nothing.
-                _ if local != companion => false,
-                Some(entry) => status.modified != entry.modified,
-                // Its directory may not have been listed.
-                None => accepted
-                    .baseline
-                    .is_some_and(|it| status.modified >= it.modified),
-            };
-            let is_left_behind = || {
-                accepted.baseline.is_some()
-                    && !self.changes_content(companion)
-                    && is_hot_journal(local)
-            };
-            let is_separated = match self.claims.get(local).map(|it| &it.effect) {
-                None => is_newer || is_left_behind(),
-                Some(ClaimedEffect::Touched { .. }) => is_left_behind(),
-                Some(_) => false,
-            };
-            status.kind == LocalFileKind::Regular && is_separated
-        });
-        found.map(|(local, _)| local)
-    }
-
-    /// Whether the result changes more of a workspace path than its mode and time.
-    fn changes_content(&self, path: &WorkspacePath) -> bool {
-        self.changes
-            .get(path)
-            .is_some_and(|it| **it != FileChangeKind::Metadata)
-    }
-
-    /// The file that stays while a change takes its journal or that journal's index away, or a journal
-    /// next to which it moves another database. A wildcard gives each of these files its own task.
-    fn mismatched_database_companion(
-        &self,
-        accepted: &AcceptedChange<'_>,
-    ) -> Option<WorkspacePath> {
-        let path = &accepted.target;
-        let is_file = |it: &WorkspacePath| as_std_path(it).is_file();
-        let written_database = database_of_journal(path).filter(|_| self.adds_content(accepted));
-        // A program needs its own journal, and a task's would take effect after transactions that the trash lacks.
-        let is_locked = |it: &_| has_record_lock(&mut FileTree::default(), it);
-        let changes_journal =
-            written_database.is_some() || accepted.change.kind != FileChangeKind::Metadata;
-        if let Some(database) = database_of_journal(path).filter(|_| changes_journal)
-            && (has_open_companion(path) || is_locked(&database))
-        {
-            return Some(database);
-        }
-        // SQLite may delete one journal when it applies another.
-        let other_journal = written_database.and_then(|database| {
-            let mut journals = database_companions(&database).into_iter();
-            journals.find(|it| it != path && is_hot_journal(it))
-        });
-        let companion = match accepted.change.kind {
-            _ if other_journal.is_some() => other_journal,
-            FileChangeKind::Remove
-            | FileChangeKind::CreateDirectory
-            | FileChangeKind::Write { len: 0, .. } => database_of_journal(path)
-                .filter(|it| is_file(it) && is_hot_journal(path))
-                .or_else(|| journal_of_index(path).filter(is_hot_journal)),
-            FileChangeKind::Link { .. } => {
-                database_companions(path).into_iter().find(is_hot_journal)
-            }
-            _ => None,
-        };
-        let companion = companion?;
-        let directory = accepted.change.path.parent()?;
-        let in_workspace = directory.join(companion.file_name()?).ok()?;
-        (!self.changes_content(&in_workspace)).then_some(companion)
-    }
-
     /// Whether a task has written an ignore file unasked. An unterminated last line would swallow the
     /// next pattern that the user appends.
     fn creates_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
@@ -652,6 +464,18 @@ impl ResultPolicy<'_> {
             || (has_newline(path) && !known.any(has_newline))
     }
 
+    /// Whether a change puts any bytes at its target.
+    fn adds_content(&self, accepted: &AcceptedChange<'_>) -> bool {
+        match accepted.change.kind {
+            FileChangeKind::Link { .. } => true,
+            // Another destination receives a copy of a file that it lacks.
+            FileChangeKind::Metadata => {
+                self.is_redirected && !as_std_path(&accepted.target).exists()
+            }
+            _ => accepted.change.content_len() > 0,
+        }
+    }
+
     fn is_granted(&self, path: &WorkspacePath) -> bool {
         self.task.writable.contains(path) || self.manifest.writable.contains(path)
     }
@@ -673,12 +497,6 @@ impl ResultPolicy<'_> {
     fn local_status(&mut self, path: &WorkspacePath) -> Option<FileStatus> {
         self.tree.status(path).ok()?
     }
-}
-
-/// Whether a local file has several names.
-fn has_hard_link(path: &WorkspacePath) -> bool {
-    let metadata = as_std_path(path).symlink_metadata();
-    metadata.is_ok_and(|it| it.is_file() && it.nlink() > 1)
 }
 
 /// Whether a file is an ignore file, or one above it links to it.
