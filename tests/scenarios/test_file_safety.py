@@ -2647,6 +2647,13 @@ class TestLaterRuns:
         run = machine.run(f"swarm run --once {root}/bin/tool")
         assert "private" not in run.stdout and "not shipped" in run.stderr, str(run)
 
+    def test_originals_stay_excluded_in_a_renamed_recovery_directory(self, machine):
+        machine.write({".swarmignore": "pay\n", "d/pay": "1", "step": "rm d/pay"})
+        machine.run("swarm run --once sh step; : > .swarmignore; swarm undo --force")
+        machine.succeed("mv swarm-originals-* old")
+
+        assert_failed(machine.run("swarm run grep -r 1 ::: old/files"), "excluded")
+
     @pytest.mark.parametrize("directory", ["private", "../.secrets"])
     def test_program_does_not_get_a_withheld_library_shipped(self, machine, directory):
         require_installed("library scenario", ["cc"])

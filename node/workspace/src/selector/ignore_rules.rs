@@ -23,6 +23,8 @@ pub const APPENDED_INFIX: &str = ".swarm-appended-";
 pub const RECOVERY_DIRECTORY_PREFIX: &str = "swarm-originals-";
 /// Ends the name of the directory that takes a moved file whose former path is occupied, apart from a number.
 pub const ORIGINAL_SUFFIX: &str = ".swarm-original";
+/// The ignore file of both kinds of directories. Its first line identifies them under any name.
+pub const RECOVERY_PATTERNS: &str = "# Originals that `swarm undo` could not put back\n*\n";
 /// The name of a copy is cut to 255 bytes, or by up to three more to end with a whole character.
 const TRUNCATED_NAME_BYTES_MIN: usize = 252;
 /// Files and directories that usually hold credentials.
@@ -115,6 +117,12 @@ impl PatternList {
             folded: None,
             case_probe: CaseProbe::default(),
         })
+    }
+
+    /// Whether an undo has written the list for a directory of originals. Its `*` stands for the patterns
+    /// that excluded them, which no named directory would have lifted.
+    fn protects_originals(&self) -> bool {
+        self.exact.lines.first().map(String::as_str) == RECOVERY_PATTERNS.lines().next()
     }
 
     /// Whether the last pattern that matches `path`, but not the directory that is `named`, excludes it.
@@ -258,11 +266,9 @@ impl IgnoreRules {
             }
         }
         let verdict = |patterns: &mut PatternList, anchor: &WorkspacePath| {
-            patterns.verdict(
-                path,
-                is_directory,
-                named.filter(|it| !anchor.starts_with(it) && !is_recovery_directory(anchor)),
-            )
+            let named =
+                named.filter(|it| !anchor.starts_with(it) && !patterns.protects_originals());
+            patterns.verdict(path, is_directory, named)
         };
         if verdict(&mut self.excluded_paths, &self.working_directory)? == Some(true) {
             return Ok(vec![self.working_directory.clone()]);
@@ -395,13 +401,6 @@ pub fn original_name(name: &[u8]) -> Option<&[u8]> {
         infixes.any(|it| name[*index..].starts_with(it.as_bytes()))
     };
     (1..name.len()).find(starts_suffix).map(|len| &name[..len])
-}
-
-/// Whether an undo has created a directory for originals. Its `*` stands for the patterns that excluded
-/// them, which no named directory would have lifted.
-fn is_recovery_directory(directory: &WorkspacePath) -> bool {
-    let name = String::from_utf8_lossy(directory.file_name().unwrap_or_default());
-    name.starts_with(RECOVERY_DIRECTORY_PREFIX) || name.contains(ORIGINAL_SUFFIX)
 }
 
 /// The pattern for the real location of an absolute path, or of one that starts with `..` or `~`.

@@ -9,7 +9,8 @@ use rustix::fs::{Access, OFlags};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    CONFLICT_INFIX, IGNORE_FILE_NAME, ORIGINAL_SUFFIX, is_ignore_file, is_reserved_name,
+    CONFLICT_INFIX, IGNORE_FILE_NAME, ORIGINAL_SUFFIX, RECOVERY_PATTERNS, is_ignore_file,
+    is_reserved_name,
 };
 
 use super::index::{FileIdentity, UndoLogIndex};
@@ -389,7 +390,7 @@ impl<'a> RunReverter<'a> {
         let location = directory.join(path.file_name()?).ok()?;
         self.tree.create_directory(&directory, 0o700).ok()?;
         let ignore_file = directory.join(IGNORE_FILE_NAME.as_bytes()).ok()?;
-        if std::fs::write(as_std_path(&ignore_file), "*\n").is_err() {
+        if std::fs::write(as_std_path(&ignore_file), RECOVERY_PATTERNS).is_err() {
             let _may_be_absent = self.tree.remove_file(&ignore_file);
             let _is_harmless = self.tree.remove_directory(&directory);
             return None;

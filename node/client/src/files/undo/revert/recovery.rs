@@ -9,13 +9,12 @@ use std::io::{self, Write as _};
 
 use rustix::fs::Access;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{IGNORE_FILE_NAME, RECOVERY_DIRECTORY_PREFIX};
+use swarm_workspace::selector::{IGNORE_FILE_NAME, RECOVERY_DIRECTORY_PREFIX, RECOVERY_PATTERNS};
 
 use super::{PendingChange, RunReverter, SkipReason};
 use crate::files::trash::log::{LogEntry, RecordState, UndoRecord};
 use crate::files::tree::{as_std_path, to_workspace_path};
 
-const IGNORE_EVERYTHING: &[u8] = b"*\n";
 /// Its subdirectory for the originals, one of which may be an ignore file itself.
 const FILES_DIRECTORY: &[u8] = b"files";
 
@@ -150,7 +149,7 @@ impl RunReverter<'_> {
             .status(&preferred)?
             .is_some_and(|it| it.is_directory() && it.mode & 0o077 == 0)
             && ignore_file.symlink_metadata().is_ok_and(|it| it.is_file())
-            && std::fs::read(ignore_file)? == IGNORE_EVERYTHING
+            && std::fs::read(ignore_file)? == RECOVERY_PATTERNS.as_bytes()
         {
             return Ok(preferred);
         }
@@ -160,7 +159,7 @@ impl RunReverter<'_> {
         for name in [".gitignore", IGNORE_FILE_NAME] {
             let path = to_workspace_path(&as_std_path(&directory).join(name))?;
             let mut ignore_file = self.tree.create(&path)?;
-            ignore_file.write_all(IGNORE_EVERYTHING)?;
+            ignore_file.write_all(RECOVERY_PATTERNS.as_bytes())?;
             ignore_file.sync_data()?;
         }
         Ok(directory)
