@@ -2647,6 +2647,17 @@ class TestLaterRuns:
         run = machine.run(f"swarm run --once {root}/bin/tool")
         assert "private" not in run.stdout and "not shipped" in run.stderr, str(run)
 
+    def test_removed_git_pattern_still_applies_through_a_new_link(self, machine):
+        machine.write({".gitignore": "infra/secret.yml\n", "pub/a": "a"})
+        machine.make_directory("infra")
+        for script in (": > .gitignore; rmdir infra", "ln -s pub infra"):
+            machine.write({"step": script})
+            machine.succeed("swarm run --once 'sh < step'")
+
+        machine.write({"infra/secret.yml": "private"})
+        sent = machine.succeed("swarm run --dry-run --once true").stderr
+        assert "step" in sent and "  pub/secret.yml" not in sent
+
     def test_originals_stay_excluded_in_a_renamed_recovery_directory(self, machine):
         machine.write({".swarmignore": "pay\n", "d/pay": "1", "step": "rm d/pay"})
         machine.run("swarm run --once sh step; : > .swarmignore; swarm undo --force")

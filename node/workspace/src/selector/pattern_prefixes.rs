@@ -9,7 +9,8 @@ use std::path::Path;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::ignore_rules::PatternSense;
+use super::former_patterns::FormerPatterns;
+use super::ignore_rules::{IGNORE_FILE_NAME, PatternSense};
 use super::local_path;
 
 /// Reads each file of patterns once.
@@ -17,11 +18,12 @@ use super::local_path;
 pub(super) struct PatternPrefixes {
     /// A matcher for each prefix, by the directory and name of its file.
     matchers: HashMap<(WorkspacePath, &'static str), Vec<(PatternSense, Gitignore)>>,
+    former_patterns: FormerPatterns,
 }
 
 impl PatternPrefixes {
     /// Whether a file with this name has a pattern that leads through `link`, but not through `target`,
-    /// or a negation that does the opposite.
+    /// or a negation that does the opposite. Git's patterns still count after a task has removed them.
     pub(super) fn is_evaded(
         &mut self,
         file_name: &'static str,
@@ -29,12 +31,20 @@ impl PatternPrefixes {
         target: &WorkspacePath,
     ) -> bool {
         link.ancestors().skip(1).any(|directory| {
+            let read_all_versions = || {
+                let mut versions = Vec::from_iter(read_patterns(&directory, file_name));
+                if file_name != IGNORE_FILE_NAME {
+                    versions.extend(self.former_patterns.versions_in(&directory));
+                }
+                let compile = |it: &Vec<u8>| compile_prefixes(local_path(&directory), it);
+                versions.iter().flat_map(compile).collect()
+            };
             let matches = |prefix: &Gitignore, path: &WorkspacePath| {
                 path.starts_with(&directory) && prefix.matched(local_path(path), true).is_ignore()
             };
             self.matchers
                 .entry((directory.clone(), file_name))
-                .or_insert_with(|| read_matchers(local_path(&directory), file_name))
+                .or_insert_with(read_all_versions)
                 .iter()
                 .any(|(sense, prefix)| match sense {
                     PatternSense::Exclusion => matches(prefix, link) && !matches(prefix, target),
@@ -59,12 +69,13 @@ pub(super) fn directory_prefixes(line: &str) -> Vec<String> {
 }
 
 /// An unreadable file has none, since it withholds everything by itself.
-fn read_matchers(directory: &Path, file_name: &str) -> Vec<(PatternSense, Gitignore)> {
-    let file = Some(directory.join(file_name)).filter(|it| it.is_file());
-    let Some(Ok(content)) = file.map(std::fs::read) else {
-        return Vec::new();
-    };
-    let text = String::from_utf8_lossy(&content);
+fn read_patterns(directory: &WorkspacePath, file_name: &str) -> Option<Vec<u8>> {
+    let file = Some(local_path(directory).join(file_name)).filter(|it| it.is_file())?;
+    std::fs::read(file).ok()
+}
+
+fn compile_prefixes(directory: &Path, content: &[u8]) -> Vec<(PatternSense, Gitignore)> {
+    let text = String::from_utf8_lossy(content);
     let compile = |(prefix, ignores_case): (String, bool)| {
         GitignoreBuilder::new(directory)
             .case_insensitive(ignores_case)?
