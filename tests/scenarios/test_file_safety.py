@@ -2665,6 +2665,13 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run grep -r 1 ::: old/files"), "excluded")
 
+    def test_job_log_is_not_written_behind_a_diverted_link(self, machine):
+        machine.write({"../.config/app/empty": "", "step": "ln -s home/.config/app d"})
+        machine.succeed("swarm run --once 'sh < step'; ln -s ~ home")
+
+        assert_failed(machine.run("swarm run --joblog d/empty true ::: 1"), "link")
+        assert machine.read("../.config/app/empty") == ""
+
     @pytest.mark.parametrize("directory", ["private", "../.secrets"])
     def test_program_does_not_get_a_withheld_library_shipped(self, machine, directory):
         require_installed("library scenario", ["cc"])

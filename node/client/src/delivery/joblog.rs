@@ -155,9 +155,13 @@ pub fn check_job_log(target: &JobLogTarget) -> Result<(), ApiError> {
 /// Fails if the log would replace a file that is no job log, or reach one through a link, which a task
 /// may have planted.
 fn check_destination(path: &Path, appends: bool) -> io::Result<()> {
+    if let Some(directory) = path.parent().filter(|it| it.is_dir())
+        && !is_descriptor(path)
+    {
+        resolve_destination(directory)?;
+    }
     let Ok(entry) = path.symlink_metadata() else {
-        let directory = path.parent().filter(|it| it.is_dir());
-        return directory.map_or(Ok(()), |it| resolve_destination(it).map(drop));
+        return Ok(());
     };
     let is_behind_link = entry.len() > 0 && path.ancestors().any(Path::is_symlink);
     let is_link = is_behind_link || (entry.is_file() && entry.nlink() > 1);
