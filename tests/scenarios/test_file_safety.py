@@ -2665,6 +2665,12 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run grep -r 1 ::: old/files"), "excluded")
 
+    @pytest.mark.parametrize("command", ["module run t.wasm", "submit", "blob put"])
+    def test_file_name_is_no_option(self, machine, command):
+        machine.write({"--node=elsewhere": "", "a.toml": ""})
+
+        assert_failed(machine.run(f"swarm {command} *"), "also the name of a file")
+
     def test_job_log_is_not_written_behind_a_diverted_link(self, machine):
         machine.write({"../.config/app/empty": "", "step": "ln -s home/.config/app d"})
         machine.succeed("swarm run --once 'sh < step'; ln -s ~ home")

@@ -108,6 +108,14 @@ fn parse_and_run() -> Result<(), ApiError> {
         invitation_flag::hide_invitation(start);
         allocator::limit_retained_memory();
     }
+    if matches!(
+        cli.command,
+        CliSubcommand::Submit(_)
+            | CliSubcommand::Blob(_)
+            | CliSubcommand::Module(ModuleSubcommand::Run(_))
+    ) {
+        reject_options_that_are_files()?;
+    }
     hints::choose_syntax(&cli.command);
     let _log = logging::init(&cli);
     std::panic::set_hook(Box::new(|panic| report_panic(&panic.to_string())));
@@ -115,6 +123,21 @@ fn parse_and_run() -> Result<(), ApiError> {
     // holds because no state is used after a panic.
     let result = std::panic::catch_unwind(AssertUnwindSafe(|| run(cli)));
     result.unwrap_or_else(|_| exit_process(ErrorCode::Bug.exit_code()))
+}
+
+/// Fails if an option is also the name of a file. It has probably come from a wildcard, and whoever
+/// chose that name would choose what is sent.
+fn reject_options_that_are_files() -> Result<(), ApiError> {
+    let words = std::env::args_os().skip(1).take_while(|it| it != "--");
+    let mut options = words.filter(|it| it.len() > 1 && it.as_encoded_bytes().starts_with(b"-"));
+    match options.find(|it| std::fs::symlink_metadata(it).is_ok()) {
+        None => Ok(()),
+        Some(option) => {
+            let option = swarm_api::display::sanitize(&option.to_string_lossy());
+            let message = format!("`{option}` is an option, but also the name of a file");
+            Err(ApiError::new(ErrorCode::Usage, message).hint("rename or remove that file"))
+        }
+    }
 }
 
 /// Raises the soft open-file limit to the hard limit, to allow for many connections, blobs and
