@@ -3993,6 +3993,13 @@ class TestPlantedJournals:
         assert_failed(self.run_script(machine, script), "super-journal")
         assert machine.succeed("rm step; cksum *-journal; find").stdout == before
 
+    @pytest.mark.parametrize("other, is_reported", [("", True), ("new", False)])
+    def test_journal_without_a_database_is_reported(self, machine, other, is_reported):
+        run = self.run_script(machine, f"cp hot new-journal; touch a {other}")
+
+        assert_succeeded(run)
+        assert ("without its database" in run.stderr) == is_reported
+
     def test_database_is_not_changed_through_another_name(self, machine):
         machine.write({"t/db": "SQLite format 3\0rows"})
         machine.succeed("ln t/db x")

@@ -45,8 +45,15 @@ pub(super) fn is_hot_journal(path: &WorkspacePath) -> bool {
         return false;
     };
     // DuckDB's log has no signature.
-    let has_signature = |start| JOURNAL_SIGNATURES.contains(&start) || is_duckdb(&database);
-    read_bytes(path, 0).map_or_else(|| is_unreadable(path), has_signature)
+    has_journal_signature(path) || (is_duckdb(&database) && read_bytes::<3>(path, 0).is_some())
+}
+
+/// Whether a local file of any name starts like a journal of SQLite that has a transaction.
+pub(super) fn has_journal_signature(path: &WorkspacePath) -> bool {
+    read_bytes(path, 0).map_or_else(
+        || is_unreadable(path),
+        |it| JOURNAL_SIGNATURES.contains(&it),
+    )
 }
 
 /// Whether a local file has the header of SQLite or DuckDB.

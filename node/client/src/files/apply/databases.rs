@@ -11,7 +11,8 @@ use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::compound::{
-    database_companions, database_of_journal, is_hot_journal, journal_of_index, names_super_journal,
+    database_companions, database_of_journal, has_journal_signature, is_hot_journal,
+    journal_of_index, names_super_journal,
 };
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{OriginalFate, RecordedChange};
@@ -137,6 +138,12 @@ impl ChangeApplier {
             let Some(database) = database_of_journal(journal) else {
                 continue;
             };
+            if !as_std_path(&database).exists()
+                && !is_kept_anyway(&database)
+                && has_journal_signature(staged)
+            {
+                self.warn_about_journal_without_database(journal, &database);
+            }
             let staged = self.tree.status(staged).map_err(ApplyError::at(journal))?;
             if staged.is_none_or(|it| it.len == 0) {
                 continue;
@@ -212,6 +219,18 @@ impl ChangeApplier {
             }
         }
         Ok(())
+    }
+
+    /// It is no error, since a wildcard gives each file of a database its own task.
+    fn warn_about_journal_without_database(
+        &mut self,
+        journal: &WorkspacePath,
+        database: &WorkspacePath,
+    ) {
+        let (journal, database) = (self.layout.display(journal), self.layout.display(database));
+        self.warnings.push(format!(
+            "a task has written the journal `{journal}` without its database; SQLite will apply it to any file that gets the name `{database}`"
+        ));
     }
 
     fn has_problem(&self, plan: &TaskPlan, path: &WorkspacePath) -> bool {
