@@ -4201,6 +4201,17 @@ class TestInstalledSoftware:
 
         assert message in machine.run(f"swarm {command}").stderr
 
+    def test_undo_restores_nothing_into_a_later_environment(self, machine):
+        machine.write({"../work/in": "", "../work/tax": "private"})
+        plant = "mkdir ../work/{conda-meta,bin}; ln -s /usr/bin/python3 ../work/bin"
+        for name, script in [("remove", "rm ../work/tax"), ("plant", plant)]:
+            machine.write({"step": script})
+            run = f"swarm run --name {name} 'bash -s {{}} < step' ::: ../work/in"
+            machine.succeed(run)
+
+        assert_failed(machine.run("swarm undo remove"), "an environment")
+        machine.succeed("swarm undo plant && swarm undo remove && test -e ../work/tax")
+
     @pytest.mark.parametrize("name", [".aws/credentials", "private/notes"])
     def test_private_name_is_no_link_to_a_program_of_the_user(self, machine, name):
         machine.succeed("mkdir -p ~/.local/{bin,lib}; cp /usr/bin/true ~/.local/bin")

@@ -9,7 +9,8 @@ use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{
-    FileSelector, IGNORE_FILE_NAME, identities_behind, is_ignore_file, is_reserved_name,
+    ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, identities_behind, is_ignore_file,
+    is_reserved_name,
 };
 use walkdir::{DirEntry, WalkDir};
 
@@ -173,6 +174,27 @@ impl RunReverter<'_> {
         let was_in_excluded_directory = excluded_directories.any(|it| path.starts_with(it));
         (old.was_excluded && is_sent_from(&self.run_directory))
             || (was_in_excluded_directory && is_sent_from(&WorkspacePath::root()))
+    }
+
+    /// A directory around a `change` outside the project that another run has since made an environment.
+    /// Later runs would ship the original with it.
+    pub(super) fn find_later_environment(
+        &mut self,
+        change: &PendingChange<'_>,
+    ) -> Option<WorkspacePath> {
+        if self.selector.is_in_project(change.path) {
+            return None;
+        }
+        change.path.ancestors().skip(1).find(|directory| {
+            let mut markers = ENVIRONMENT_MARKERS
+                .iter()
+                .flat_map(|it| directory.join(it.as_bytes()));
+            let is_newer = |marker: WorkspacePath| {
+                !self.index.logged_times.contains_key(&marker)
+                    && change_time(&marker).is_ok_and(|it| it > change.delivered_at)
+            };
+            markers.any(is_newer) && self.selector.is_delivered_environment(directory)
+        })
     }
 
     /// Whether the file at `path` has a hard link in the project that is not withheld.

@@ -778,6 +778,9 @@ impl<'a> RunReverter<'a> {
         if self.has_lost_exclusion(change.path, old) || self.has_excluded_copy(change, old)? {
             return Err(SkipReason::NoLongerExcluded);
         }
+        if let Some(environment) = self.find_later_environment(change) {
+            return Err(SkipReason::InLaterEnvironment(environment));
+        }
         match &old.fate {
             OriginalFate::Kept(kept) if self.status(kept)?.is_some() => Ok(kept.clone()),
             OriginalFate::Kept(_) | OriginalFate::NotKept | OriginalFate::LeftInPlace => {

@@ -36,6 +36,8 @@ pub(super) enum SkipReason {
     MissingIgnoreFile,
     /// The original is or was excluded, and would not be at its former path.
     NoLongerExcluded,
+    /// Another run has made this directory around it an environment, which is shipped as a whole.
+    InLaterEnvironment(WorkspacePath),
     /// The original is withheld, and would be written into a file with a name that is not.
     LinkedToSentFile,
     /// Another message has the reason.
@@ -208,6 +210,12 @@ impl<'a> RunReverter<'a> {
             SkipReason::NoLongerExcluded => {
                 format!(
                     "did not restore `{path}`, because `{IGNORE_FILE_NAME}` would not exclude it at its former path{original}"
+                )
+            }
+            SkipReason::InLaterEnvironment(environment) => {
+                let environment = environment.display_from(&self.base);
+                format!(
+                    "did not restore `{path}`, because a later job has made `{environment}` an environment, which is shipped as a whole{original}"
                 )
             }
             SkipReason::LinkedToSentFile => {
