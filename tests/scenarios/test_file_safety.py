@@ -4201,6 +4201,18 @@ class TestInstalledSoftware:
 
         assert message in machine.run(f"swarm {command}").stderr
 
+    @pytest.mark.parametrize("directory", ["share", "lib"])
+    def test_excluded_file_stays_so_in_a_later_environment(self, machine, directory):
+        machine.write({".swarmignore": "passwords\n", "conf/prod/passwords": "canary"})
+        machine.write({"step": f"mkdir -p w/{directory}; mv conf w/{directory}"})
+        machine.succeed("swarm run 'sh -s {} < step' ::: conf")
+        machine.succeed("/usr/bin/python3 -m venv --without-pip w")
+
+        run = machine.succeed("swarm run --once w/bin/python -V")
+        assert (
+            f"not shipped: `{HOME}/project/w/{directory}/conf/prod/pass" in run.stderr
+        )
+
     def test_undo_restores_nothing_into_a_later_environment(self, machine):
         machine.write({"../work/in": "", "../work/tax": "private"})
         plant = "mkdir ../work/{conda-meta,bin}; ln -s /usr/bin/python3 ../work/bin"

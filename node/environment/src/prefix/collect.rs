@@ -319,7 +319,7 @@ impl PrefixCollector<'_> {
         // Environments are often excluded, but a private directory may also have been made to look like one.
         let reason_for_root = credentials::withholds_unnamed(shell, root).filter(|_| !is_chosen);
         files.retain(|ListedFile { path, .. }| {
-            if !is_delivered && is_exempt(path) {
+            if !is_delivered && is_exempt(path) && !was_private(&mut selector, path, root) {
                 return true;
             }
             let inherited = reason_for_root.filter(|_| path != root && !is_software_of(root, path));
@@ -819,6 +819,14 @@ fn is_software_of(root: &Path, path: &Path) -> bool {
     path.strip_prefix(root).is_ok_and(|relative| {
         !relative.starts_with("etc") && VENV_CHILDREN.iter().any(|it| relative.starts_with(it))
     })
+}
+
+/// Whether a task has moved a private file or directory to `path`, perhaps before the environment at `root` existed.
+fn was_private(selector: &mut FileSelector, path: &Path, root: &Path) -> bool {
+    path.ancestors()
+        .take_while(|it| *it != root)
+        .flat_map(|it| WorkspacePath::new(it.as_os_str().as_bytes()))
+        .any(|it| selector.is_kept_on_demand(&it))
 }
 
 fn index_distributions(

@@ -318,7 +318,7 @@ impl FileSelector {
     }
 
     /// Whether a path itself has been [kept on demand](Self::keep_on_demand).
-    pub(crate) fn is_kept_on_demand(&mut self, path: &WorkspacePath) -> bool {
+    pub fn is_kept_on_demand(&mut self, path: &WorkspacePath) -> bool {
         self.on_demand.contains(path)
     }
 
