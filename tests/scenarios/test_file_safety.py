@@ -4224,6 +4224,16 @@ class TestInstalledSoftware:
         assert_failed(machine.run("swarm undo remove"), "an environment")
         machine.succeed("swarm undo plant && swarm undo remove && test -e ../work/tax")
 
+    @pytest.mark.parametrize("name", [".python-version", "mise.toml", "other"])
+    def test_version_file_from_a_task_selects_no_sources(self, machine, name):
+        machine.write({"../work/shop/__init__.py": "", "step": f"echo v > {name}"})
+        machine.write({f"{self.SITE}/a.pth": f"{HOME}/work"})
+        machine.succeed("mkdir -p ~/.pyenv/versions; mv v ~/.pyenv/versions")
+        machine.succeed("swarm run --once 'sh < step'")
+
+        run = machine.succeed("swarm run --once ~/.pyenv/versions/v/bin/python -V")
+        assert ("outside the project" in run.stderr) == (name != "other")
+
     @pytest.mark.parametrize("name", [".aws/credentials", "private/notes"])
     def test_private_name_is_no_link_to_a_program_of_the_user(self, machine, name):
         machine.succeed("mkdir -p ~/.local/{bin,lib}; cp /usr/bin/true ~/.local/bin")

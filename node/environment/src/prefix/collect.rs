@@ -108,7 +108,7 @@ impl Omission {
             }
             Self::ChosenByTask => {
                 "editable installs outside the project are not shipped, because a task may have \
-                 added them to the environment"
+                 added them or selected the environment"
             }
             Self::NamespaceData => "data files in packages without `__init__.py` are not shipped",
             Self::Unrelated => "paths that are not part of the conda environment are not shipped",
@@ -378,7 +378,10 @@ impl PrefixCollector<'_> {
         for site in sites {
             let mut sources = EditableSources::of_site(site)?;
             // A task has chosen these paths. If a later one needs them, the user is asked.
-            if !may_be_own || self.is_in_delivered_environment(site) {
+            if !may_be_own
+                || self.is_in_delivered_environment(site)
+                || self.is_selected_by_task(site)
+            {
                 let project = self
                     .selector
                     .project()
@@ -412,6 +415,14 @@ impl PrefixCollector<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether a version manager may have resolved a program to the installation around `site` because of
+    /// a file such as `.python-version` that a task has written.
+    fn is_selected_by_task(&mut self, site: &Path) -> bool {
+        site.ancestors()
+            .any(|it| super::is_managed_version(it) && !self.is_chosen(it))
+            && self.selector.has_delivered_version_file()
     }
 
     fn is_in_delivered_environment(&mut self, path: &Path) -> bool {

@@ -86,6 +86,15 @@ const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
 const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
 /// What marks a file as a shell script although it is neither executable nor has a `#!` line.
 const SHELL_SCRIPT_EXTENSIONS: [&str; 3] = ["bash", "sh", "zsh"];
+/// The files by which pyenv, asdf and mise choose an installation of Python.
+const VERSION_FILE_NAMES: [&str; 6] = [
+    ".python-version",
+    ".tool-versions",
+    ".mise.toml",
+    ".mise.local.toml",
+    "mise.toml",
+    "mise.local.toml",
+];
 /// The subdirectory of the state directory that has the paths of the scripts and `.gitignore` files which tasks have written.
 pub const DELIVERED_SCRIPTS_DIRECTORY: &str = "scripts";
 /// The subdirectory of the state directory that has the paths of the directories which nodes have shared.
@@ -373,7 +382,7 @@ impl FileSelector {
         })
     }
 
-    /// Records that a task has chosen the content of a file, if that may be run as a script.
+    /// Records that a task has chosen the content of a file, if that may be run as a script or select a program.
     ///
     /// # Errors
     ///
@@ -387,11 +396,32 @@ impl FileSelector {
         let local = local_path(path);
         // The user may make a file without an extension executable.
         let is_script = is_executable || has_shell_extension(local) || local.extension().is_none();
+        let is_version_file = path.file_name().is_some_and(|name| {
+            let mut names = VERSION_FILE_NAMES.iter();
+            names.any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
+        });
         // Only in the project does a file without a record count as a task's.
-        match is_script || !self.is_in_project(path) {
+        match is_script || is_version_file || !self.is_in_project(path) {
             true => self.delivered_scripts.add(state_directory, path),
             false => Ok(()),
         }
+    }
+
+    /// Whether a delivery of a file [is recorded](Self::note_delivered_file).
+    pub fn is_delivered_file(&mut self, path: &WorkspacePath) -> bool {
+        // A download records its new directories as a whole.
+        path.ancestors()
+            .any(|it| self.delivered_scripts.contains(&it))
+    }
+
+    /// Whether a task has written a file by which a version manager chooses a program in the working directory.
+    pub fn has_delivered_version_file(&mut self) -> bool {
+        let directories = Vec::from_iter(self.working_directory.ancestors());
+        let mut files = directories.iter().flat_map(|directory| {
+            let names = VERSION_FILE_NAMES.iter();
+            names.flat_map(|it| directory.join(it.as_bytes()))
+        });
+        files.any(|it| local_path(&it).exists() && self.is_delivered_file(&it))
     }
 
     /// Whether a task may have chosen the paths that a script names. A shell runs any text, so in the
@@ -404,10 +434,7 @@ impl FileSelector {
         let has_other_name = local.metadata().is_ok_and(|it| it.nlink() > 1);
         // A conflict copy has a task's content, whose record names the original.
         let is_in_conflict_copy = script.ancestors().any(|it| original_of_copy(&it).is_some());
-        // A download records its new directories as a whole.
-        script
-            .ancestors()
-            .any(|it| self.delivered_scripts.contains(&it))
+        self.is_delivered_file(script)
             || is_in_conflict_copy
             || ((!is_recordable || has_other_name) && self.is_in_project(script))
     }
