@@ -2678,6 +2678,16 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --joblog d/empty true ::: 1"), "link")
         assert machine.read("../.config/app/empty") == ""
 
+    def test_script_that_an_undo_moves_back_may_be_a_tasks(self, machine):
+        machine.write({"local.sh": "#!/bin/sh\n. ~/keys.sh\n", "../keys.sh": "true"})
+        machine.write({".gitignore": "local.sh\n", "step": "mv local.sh t"})
+        machine.succeed(
+            "swarm run --once 'sh < step'; swarm undo; swarm prune --trash -y"
+        )
+
+        run = machine.run("swarm run --once ./local.sh")
+        assert "keys.sh` is not shipped" in run.stderr, str(run)
+
     @pytest.mark.parametrize("directory", ["private", "../.secrets"])
     def test_program_does_not_get_a_withheld_library_shipped(self, machine, directory):
         require_installed("library scenario", ["cc"])

@@ -116,6 +116,14 @@ impl<'a> OnDemandKeeper<'a> {
         }
     }
 
+    /// Like [`Self::before_new_name`], for a file that an undo moves back. A task may have edited it meanwhile.
+    pub(super) fn before_moving_back(&mut self, source: &WorkspacePath, path: &WorkspacePath) {
+        self.before_new_name(source, path);
+        if self.selector.is_delivered_file(source) {
+            self.before_writing(path, true);
+        }
+    }
+
     /// Like [`Self::before_new_name`], for a directory that moves with files which tasks may have written.
     /// Their records have the old paths.
     pub(super) fn before_moving_cache(&mut self, source: &WorkspacePath, path: &WorkspacePath) {

@@ -321,7 +321,7 @@ impl<'a> RunReverter<'a> {
                 keeper.before_restoring_ignored(path);
             }
             if let RecordedChange::MovedDirectory { from, .. } = change {
-                keeper.before_new_name(path, from);
+                keeper.before_moving_back(path, from);
             } else if let Some(Original {
                 fate: OriginalFate::Moved(_),
                 status,
@@ -330,7 +330,7 @@ impl<'a> RunReverter<'a> {
             {
                 let names = &self.index.paths_by_inode[&self.index.identity(path, status)];
                 for name in names.iter().filter(|it| *it != path) {
-                    keeper.before_new_name(name, path);
+                    keeper.before_moving_back(name, path);
                 }
             }
         }
