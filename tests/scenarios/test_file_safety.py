@@ -1,5 +1,6 @@
 """A run does not apply half of a change, and `swarm undo` reverses what it applies."""
 
+import fcntl
 import os
 import re
 import shlex
@@ -2678,6 +2679,14 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --joblog d/empty true ::: 1"), "link")
         assert machine.read("../.config/app/empty") == ""
 
+    def test_unlistable_directory_keeps_its_ignore_file(self, machine):
+        machine.write({"conf/.swarmignore": "*.secret\n", "step": "rm -r conf"})
+        job = machine.succeed("swarm run --detach --once 'sh < step'").stdout.strip()
+        machine.write({"conf/new.secret": "private"})
+
+        machine.run(f"chmod 300 conf; swarm attach {job}; chmod 700 conf")
+        assert machine.read("conf/.swarmignore") == "*.secret\n"
+
     def test_script_that_an_undo_moves_back_may_be_a_tasks(self, machine):
         machine.write({"local.sh": "#!/bin/sh\n. ~/keys.sh\n", "../keys.sh": "true"})
         machine.write({".gitignore": "local.sh\n", "step": "mv local.sh t"})
@@ -4010,6 +4019,15 @@ class TestPlantedJournals:
         assert_succeeded(run)
         assert ("without its database" in run.stderr) == is_reported
 
+    def test_database_that_another_user_has_locked_gets_no_journal(self, machine):
+        if os.geteuid() != 0:
+            skip_missing("a database of another user", "needs root")
+        os.chown(machine.path("t/db"), 4321, 4321)
+
+        with machine.path("t/db").open() as database:
+            fcntl.lockf(database, fcntl.LOCK_SH)
+            assert_failed(self.run_script(machine, "cp hot t/db-journal"), "`t/db`")
+
     def test_database_is_not_changed_through_another_name(self, machine):
         machine.write({"t/db": "SQLite format 3\0rows"})
         machine.succeed("ln t/db x")
@@ -4180,6 +4198,14 @@ class TestInstalledSoftware:
         run = machine.succeed(f"swarm run --once {root}/bin/python -V")
         assert "editable installs outside the project" in run.stderr
 
+    def test_marker_in_upper_case_counts_too(self, machine):
+        machine.write({"../work/shop/__init__.py": ""})
+        machine.write({f"{self.SITE}/a.pth": f"{HOME}/work"})
+        machine.succeed("swarm run --once 'mkdir w; touch w/PYVENV.CFG'; cp -a v/* w")
+
+        run = machine.succeed("swarm run --once w/bin/python -V")
+        assert "editable installs outside the project" in run.stderr
+
     def test_environment_from_a_task_stays_one_in_a_renamed_cache(self, machine):
         machine.write({"../work/shop/__init__.py": "", "tag": CACHE_TAG})
         plant = f"""mkdir -p c/v/bin c/{self.SITE}; cp tag c/CACHEDIR.TAG; cd c
@@ -4210,6 +4236,23 @@ class TestInstalledSoftware:
         machine.succeed("swarm run --once 'sh < plant'; ln -s ~ home")
 
         assert message in machine.run(f"swarm {command}").stderr
+
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "PYTHONUSERBASE=$PWD/link swarm run --once /usr/bin/python3 -V",
+            "PATH=~/bin:$PATH R_LIBS=$PWD/link swarm run --once Rscript",
+            "cc main.c -Wl,--no-as-needed $PWD/link/k.so && swarm run --once ./a.out",
+        ],
+    )
+    def test_diverted_link_ships_no_libraries(self, machine, line):
+        require_installed("library scenario", ["cc"])
+        machine.write({"../work/shop/DESCRIPTION": "", "../bin/Rscript": "#!/bin/sh\n"})
+        machine.write({"main.c": "int main() {}", "plant": "ln -s home/work link"})
+        machine.succeed("cp -a v/lib ../work; cc -shared -xc /dev/null -o ../work/k.so")
+        machine.succeed("swarm run --once 'sh < plant'; ln -s ~ home")
+
+        assert "not where it led" in machine.run(line).stderr
 
     @pytest.mark.parametrize("directory", ["share", "lib"])
     def test_excluded_file_stays_so_in_a_later_environment(self, machine, directory):
