@@ -1587,6 +1587,7 @@ class TestSharedFiles:
         "command, message",
         [
             ("df", "free space"),
+            ("stat -f", "free space"),
             ("lsattr -d", "inode flags"),
             ("chmod -R g+s", "setgid bits of files such as `d/a`"),
         ],
@@ -1597,6 +1598,7 @@ class TestSharedFiles:
 
         assert message in machine.run(f"swarm run {command} ::: d").stderr
         assert machine.succeed("swarm run chmod g+s ::: d").stderr == ""
+        assert machine.succeed("swarm run 'touch b; cp -b {} b' ::: d/a").stderr == ""
 
     @pytest.mark.parametrize("change", ["touch $1/new", "rm $1/a"])
     def test_directory_keeps_the_time_that_a_task_restores(self, machine, change):

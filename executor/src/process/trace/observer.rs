@@ -85,6 +85,7 @@ pub(super) struct SyscallObserver {
 enum PathOperation {
     Use(AccessKinds),
     Inspect(StatusBuffer),
+    InspectFileSystem,
     TestWritePermission,
     Attribute(AttributeOperation),
     OpenDirectory,
@@ -156,6 +157,9 @@ impl SyscallObserver {
             }
             TracedCall::Inspect(path, last, buffer) => {
                 self.on_path(call, path, call.follows(last), Inspect(buffer))
+            }
+            TracedCall::InspectFileSystem => {
+                self.on_path(call, PLAIN, true, PathOperation::InspectFileSystem)
             }
             TracedCall::TestPermission(path, last) => {
                 let operation = match call.integer(path.path + 1) & libc::W_OK {
@@ -528,6 +532,7 @@ impl PathOperation {
                 Ok(unsent_metadata::of_statx(call) | unsent_metadata::of_options(call, false))
             }
             Self::Inspect(_) => Ok(unsent_metadata::of_options(call, is_regular_file)),
+            Self::InspectFileSystem => Ok(unsent_metadata::of_statfs(call)),
             Self::TestWritePermission => Ok(UnsentMetadata::WRITE_PERMISSION),
             Self::Attribute(operation) => unsent_metadata::of_attribute_call(call, operation),
             _ => Ok(UnsentMetadata::empty()),
@@ -562,9 +567,13 @@ impl PathOperation {
                 PathAccess::of(kinds | AccessKinds::CREATED)
             }
             (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
-            (Self::OpenDirectory | Self::Attribute(_) | Self::TestWritePermission, _) => {
-                PathAccess::of(AccessKinds::LOOKED_UP)
-            }
+            (
+                Self::OpenDirectory
+                | Self::Attribute(_)
+                | Self::InspectFileSystem
+                | Self::TestWritePermission,
+                _,
+            ) => PathAccess::of(AccessKinds::LOOKED_UP),
             (Self::Inspect(_), _) => PathAccess::of(AccessKinds::INSPECTED),
             (Self::Execute, LookupState::Found { .. }) => PathAccess::of(AccessKinds::READ),
             // `execvp` tries each directory of `PATH`.

@@ -6,9 +6,9 @@ use self::AttributeOperation::{ListNames, Read, Set};
 use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
-    Attribute, Bind, Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open,
-    OpenHow, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, Signal, StatAt,
-    TestPermission, Truncate, Use,
+    Attribute, Bind, Connect, Create, Execute, FileControl, Inspect, InspectFileSystem, Link, List,
+    Lock, Open, OpenHow, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, Signal,
+    StatAt, TestPermission, Truncate, Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
@@ -16,6 +16,8 @@ use self::TracedCall::{
 pub(in crate::process) enum TracedCall {
     Use(PathArgument, LastSymlink, AccessKinds),
     Inspect(PathArgument, LastSymlink, StatusBuffer),
+    /// `statfs`.
+    InspectFileSystem,
     /// `access`, whose mode follows the path.
     TestPermission(PathArgument, LastSymlink),
     /// `fstatat`, which some C libraries also use for `fstat`.
@@ -132,8 +134,8 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([89, 85, NONE, 85], Use(PLAIN, NoFollow, LOOKED_UP)), // readlink
     ([267, 305, 78, 332], Use(AT, NoFollow, LOOKED_UP)), // readlinkat
     ([80, 12, 49, 12], Use(PLAIN, Follow, LOOKED_UP)),  // chdir
-    ([137, 99, 43, 99], Use(PLAIN, Follow, LOOKED_UP)), // statfs
-    ([NONE, 268, NONE, 266], Use(PLAIN, Follow, LOOKED_UP)), // statfs64
+    ([137, 99, 43, 99], InspectFileSystem),             // statfs
+    ([NONE, 268, NONE, 266], InspectFileSystem),        // statfs64
     ([90, 15, NONE, 15], Use(PLAIN, Follow, LOOKED_UP)), // chmod
     ([268, 306, 53, 333], Use(AT, Follow, LOOKED_UP)),  // fchmodat
     (

@@ -12,6 +12,8 @@ use super::syscalls::AttributeOperation;
 
 /// Programs that ask `statx` for exactly the fields that they print or sort by.
 const SELECTIVE_PROGRAMS: [&str; 2] = ["ls", "stat"];
+/// Programs that call `statfs` only through `pathconf`, for the maximum length of a backup's name.
+const NAME_LENGTH_PROGRAMS: [&str; 7] = ["cp", "install", "ln", "mv", "patch", "pathchk", "tar"];
 /// The size of an ACL that only repeats the mode, as `cp -p` sets one: a header and three entries.
 const MINIMAL_ACL_BYTES: u64 = 4 + 3 * 8;
 
@@ -34,6 +36,14 @@ pub(super) fn of_statx(call: &StoppedCall) -> UnsentMetadata {
     }
 }
 
+/// What a call of `statfs` uses.
+pub(super) fn of_statfs(call: &StoppedCall) -> UnsentMetadata {
+    match call.is_from(&NAME_LENGTH_PROGRAMS) {
+        true => UnsentMetadata::empty(),
+        false => UnsentMetadata::FREE_SPACE,
+    }
+}
+
 /// What a program uses of a file that it inspects, by its command line.
 pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMetadata {
     let program = call.program_name();
@@ -46,6 +56,7 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
     if is_one_of(&["tar"]) && !call.has_argument(|it| it.starts_with(b"--owner")) {
         used.insert(UnsentMetadata::OWNER);
     }
+    // It may ask about the mount point instead, which can be outside the workspace.
     used.set(UnsentMetadata::FREE_SPACE, is_one_of(&["df"]));
     used.set(
         UnsentMetadata::INODE_FLAGS,
