@@ -1,6 +1,7 @@
 """Which files are shipped, how they are divided into layers, and when they are packed."""
 
 import functools
+import importlib
 import json
 import os
 import py_compile
@@ -66,6 +67,55 @@ def test_extras_of_dependencies_are_selected(site: Path) -> None:
     install(site, "bicycle", {"bicycle.py": ""})
 
     assert package_names("car") == {"car", "engine", "turbo", "cloudpickle"}
+
+
+OPTIONAL_IMPORT = """
+try:
+    from {name}_colors import paint
+except ImportError:
+    paint = str.lower
+"""
+
+
+def install_with_optional_import(site: Path, name: str) -> None:
+    install(site, name, {f"{name}.py": OPTIONAL_IMPORT.format(name=name)})
+    colors = {f"{name}_colors.py": "def paint(text): return text.upper()"}
+    install(site, f"{name}-colors", colors)
+
+
+def test_what_a_library_has_imported_is_selected(site: Path) -> None:
+    install_with_optional_import(site, "pen")
+    assert "pen-colors" not in package_names("pen")
+
+    importlib.import_module("pen")
+    assert "pen-colors" in package_names("pen")
+
+
+def test_calls_run_again_with_an_optional_import_of_a_library(site: Path) -> None:
+    install_with_optional_import(site, "brush")
+
+    def paint(text: str) -> Any:
+        import brush  # type: ignore[import-not-found]
+
+        return brush.paint(text)
+
+    assert list(swarm.map(paint, "abcd", chunksize=1)) == list("ABCD")
+
+
+def test_optional_import_is_reported_if_a_call_is_not_repeated(
+    site: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    install_with_optional_import(site, "chalk")
+    monkeypatch.setattr(_remote, "BRIEF_TASK_SECONDS", 0)
+
+    def paint(text: str) -> Any:
+        import chalk  # type: ignore[import-not-found]
+
+        return chalk.paint(text)
+
+    assert list(swarm.map(paint, "a")) == ["a"]
+    assert 'packages=["chalk_colors"]' in capfd.readouterr().err
+    assert list(swarm.map(paint, "a", packages=["chalk_colors"])) == ["A"]
 
 
 def test_bytecode_and_imported_tests_do_not_change_a_package_layer(

@@ -11,6 +11,7 @@ import importlib.util
 import os
 import re
 import sys
+import types
 from collections.abc import Callable, Iterator, Set
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -121,7 +122,11 @@ class Selector:
             names = self.managed_dependencies(node.name)
             return set(map(ManagedName, names - {_managers.CONDA_INTERPRETER}))
         self.selection.distributions.add(node.name)
-        return self.visit_distribution(node.name) | self.requirements(node)
+        return (
+            self.visit_distribution(node.name)
+            | self.requirements(node)
+            | self.imported_by(node.name)
+        )
 
     def add_interpreter_packages(self) -> None:
         roots = {_managers.CONDA_INTERPRETER} & self.installation.records.keys()
@@ -222,6 +227,23 @@ class Selector:
                 selected.add(PackageExtra(name, NO_EXTRA))
         return selected
 
+    def imported_by(self, distribution: str) -> set[Node]:
+        """Return what a distribution has imported in this process, declared or not."""
+        providers = self.installation.providers
+        references = references_between_modules(len(sys.modules))
+        imported = {
+            it
+            for module, others in references.items()
+            if distribution in providers.get(module, ())
+            for it in others - {module, THIS_PACKAGE}
+        }
+        return {
+            PackageExtra(name, NO_EXTRA)
+            for module in imported
+            if not is_standard(module)
+            for name in providers.get(module, ())
+        }
+
     def managed_dependencies(self, name: str) -> set[str]:
         records = self.installation.records
         return records[name].dependencies & records.keys()
@@ -234,6 +256,26 @@ def transitive_closure(roots: set[T], successors: Callable[[T], set[T]]) -> set[
         visited |= frontier
         frontier = set().union(*map(successors, frontier)) - visited
     return visited
+
+
+@functools.lru_cache(maxsize=1)
+def references_between_modules(_module_count: int) -> dict[str, set[str]]:
+    """Return for each imported top-level module those whose objects it has as globals.
+
+    The number of imported modules is only part of the cache key.
+    """
+    references: dict[str, set[str]] = {}
+    for name, module in list(sys.modules.items()):
+        # Attribute access could run the code of a lazy module or a proxy.
+        if type(module) is not types.ModuleType:
+            continue
+        others = references.setdefault(name.partition(".")[0], set())
+        for value in list(vars(module).values()):
+            if type(value) is types.ModuleType:
+                others.add(str(vars(value).get("__name__")).partition(".")[0])
+            elif type(value) in (type, types.FunctionType):
+                others.add(str(getattr(value, "__module__", "")).partition(".")[0])
+    return references
 
 
 def may_be_plain_directory(name: str, location: str) -> bool:

@@ -36,9 +36,11 @@ from ._results import (
     RemoteValue,
     TaskOutputs,
     interpret,
+    missed_library_modules,
     missed_modules,
     missing_module_error,
     report_differences,
+    report_missed_library_modules,
 )
 from ._worker_pool import WorkerPool
 
@@ -51,6 +53,8 @@ PLACEMENT_CHECK_SECONDS = 2
 RUNNING_CHECK_SECONDS = 0.5
 # How long one request waits for a generation of a dynamic job to finish.
 GENERATION_WAIT_MS = 10_000
+# Most optional modules do not affect a result, so a longer task only gets a warning about them.
+BRIEF_TASK_SECONDS = 10
 # The index of the built-in stage that submits the next generation. It has one task.
 EXPANSION_STAGE = 1
 # The error of a task whose worker died ends with this many lines of its standard error.
@@ -270,13 +274,16 @@ class RemoteJob:
         distinct_events = {outcome.events for outcome in report.outcomes}
         missed_by_events = {it: missed_modules(it) for it in distinct_events}
         missed = set().union(*missed_by_events.values())
-        if missed:
+        events = [*itertools.chain(*distinct_events), *report.other_events]
+        optional = missed_library_modules(events) - self.modules
+        if missed or not optional <= self.later_modules:
             _workspace.replace_workers()
-        if may_repeat and not missed <= self.modules:
+        self.later_modules.update(optional)
+        is_brief = sum(it.seconds for it in report.outcomes) < BRIEF_TASK_SECONDS
+        if may_repeat and (not missed <= self.modules or (optional and is_brief)):
             self.later_modules.update(missed)
             output.discard()
             return TaskResult(has_missed_files=True)
-        events = [*itertools.chain(*distinct_events), *report.other_events]
         differences = [
             it.name for it in events if isinstance(it, _wire.StateDifference)
         ]
@@ -296,6 +303,7 @@ class RemoteJob:
         if truncation := record.get("truncation"):
             print_message(f"warning: {truncation}")
         report_differences(events)
+        report_missed_library_modules(optional)
         # Some of the files have arrived, so the calls cannot be repeated to find the culprit.
         results = [
             CallResult(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import json
 import linecache
 import logging
 import multiprocessing  # noqa: F401 - lets results refer to the script as `__mp_main__`
@@ -62,6 +63,7 @@ UNSENT_MODEL_LINE = re.compile(f"^{_wire.UNSENT_MODEL_PREFIX}(\\S+)$", re.MULTIL
 LISTED_DIFFERENCES_MAX = 5
 
 reported_differences: set[str] = set()
+reported_library_modules: set[str] = set()
 # Local classes that were pickled by value, because workers cannot import them.
 classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
 
@@ -211,6 +213,28 @@ def missed_modules(events: Iterable[_wire.Event]) -> list[str]:
             installed = current_installation().entry_points(event.group)
             modules += [installed[it] for it in sorted(installed.keys() - event.found)]
     return [it for it in modules if it.isidentifier() and is_importable(it)]
+
+
+def missed_library_modules(events: Iterable[_wire.Event]) -> set[str]:
+    """Return the optional modules of libraries that only this machine has."""
+    reports = [it.modules for it in events if type(it) is _wire.MissedLibraryImports]
+    if not reports:
+        return set()
+    installed = current_installation().providers.keys() & set().union(*reports)
+    return {it for it in installed if it.isidentifier() and is_importable(it)}
+
+
+def report_missed_library_modules(modules: set[str]) -> None:
+    """Warn that results may lack what these modules contribute, about each only once."""
+    if not (new := sorted(modules - reported_library_modules)):
+        return
+    reported_library_modules.update(new)
+    names = ", ".join(f"`{it}`" for it in new)
+    print_message(
+        f"warning: a library has looked for {names}, which only your machine has, so its "
+        "results may differ\n"
+        f"hint: pass `packages={json.dumps(new)}`"
+    )
 
 
 def missing_module_error(module: str, details: str = "") -> Error:

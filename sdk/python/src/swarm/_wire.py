@@ -292,6 +292,12 @@ class MissedImport(NamedTuple):
     module: str
 
 
+class MissedLibraryImports(NamedTuple):
+    """The top-level modules that installed libraries have looked for in vain in a worker."""
+
+    modules: frozenset[str]
+
+
 class EntryPointLookup(NamedTuple):
     """The user's code has asked for the entry points of a group, or of all groups.
 
@@ -331,7 +337,7 @@ LIVE_EVENT_TYPES: dict[str, type[LiveEvent]] = {
     "log": LogRecord,
 }
 # What it reports with its outcome.
-Event = MissedImport | EntryPointLookup | StateDifference
+Event = MissedImport | MissedLibraryImports | EntryPointLookup | StateDifference
 
 
 class FileUsage(NamedTuple):

@@ -55,7 +55,8 @@ class InheritedContext:
         self.stream_records: list[bytes] = []
         self.finder = OwnModuleFinder(around_import)
         sys.meta_path.insert(0, self.finder)
-        sys.meta_path.append(MissedImportFinder(self.new_lookups))
+        self.missed_imports = MissedImportFinder(self.new_lookups)
+        sys.meta_path.append(self.missed_imports)
         warnings.showwarning = self.record_warning
         self.writer = LiveEventWriter()
         self.forwarder = LogForwarder(self.writer)
@@ -151,6 +152,8 @@ class InheritedContext:
         del self.new_lookups[: len(new)]
         events = tuple(dict.fromkeys(self.earlier_lookups + new))
         self.earlier_lookups = events[:REPEATED_LOOKUPS_MAX]
+        if modules := self.missed_imports.library_modules:
+            events += (_wire.MissedLibraryImports(modules),)
         return events
 
     def set_module_files(self, module_files: dict[str, str]) -> None:
@@ -255,13 +258,16 @@ class OwnModuleLoader(SourceFileLoader):
 
 
 class MissedImportFinder:
-    """The last finder, which reports the modules that the user's code does not find.
+    """The last finder, which reports the modules that the others do not find.
 
-    Libraries probe for many optional modules, and are sent with those that they declare.
+    Attributes:
+        events: Receives what the user's code has looked for.
+        library_modules: What libraries have, which probe for many optional modules.
     """
 
     def __init__(self, events: list[Event]) -> None:
         self.events = events
+        self.library_modules: frozenset[str] = frozenset()
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: object = None
@@ -288,9 +294,11 @@ class MissedImportFinder:
         return iter(())
 
     def report(self, module: str, frame: types.FrameType | None) -> None:
-        """Record a missing module, unless a library has asked for it."""
+        """Record that the code of `frame` has looked for a missing module."""
         if is_called_by_user(frame):
             self.events.append(_wire.MissedImport(module))
+        elif module not in sys.stdlib_module_names:
+            self.library_modules |= {module}
 
     def report_entry_points(self, frame: types.FrameType | None) -> None:
         """Record a call of `entry_points` by the user's code, if `frame` is part of one."""
