@@ -139,7 +139,7 @@ pub(crate) fn postpone_expiry(record: &Path) {
 }
 
 /// Waits until a record in a subdirectory of the state directory is on disk, with its path.
-pub(crate) fn sync_record(record: &std::path::Path) -> std::io::Result<()> {
+pub fn sync_record(record: &std::path::Path) -> std::io::Result<()> {
     std::fs::File::open(record)?.sync_data()?;
     for directory in record.ancestors().skip(1).take(2) {
         let _some_file_systems_cannot = std::fs::File::open(directory)?.sync_all();

@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use swarm_workspace::state::sync_record;
+
 use super::KeepError;
 use super::log::LOG_NAME;
 use super::roots::{self, DiskSpace, RunDirectory, SENT_DIRECTORY, TrashSection};
@@ -265,7 +267,8 @@ impl TrashBudget {
             &candidate.directories[0],
             candidate.section,
         );
-        let _needs_a_free_inode = File::create_new(&eviction.marker);
+        let _needs_a_free_inode =
+            File::create_new(&eviction.marker).and_then(|_| sync_record(&eviction.marker));
         for directory in &candidate.directories {
             directory.evict(candidate.section.subdirectories());
         }
