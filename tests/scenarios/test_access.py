@@ -1703,6 +1703,14 @@ class TestSharedFiles:
         machine.succeed("swarm run 'echo {} >> current' ::: 1 2")
         assert machine.read("log") == "0\n1\n2\n"
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("words", ["--pipe cat < t", "--stdin t --once cat"])
+    def test_withheld_variable_in_standard_input_is_reported(self, machine, words):
+        machine.write({"t": "hello$EOS_TOKEN\n"})
+
+        run = machine.succeed(f"EOS_TOKEN=x swarm run {words}")
+        assert "standard input mentions `EOS_TOKEN`" in run.stderr
+
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
 

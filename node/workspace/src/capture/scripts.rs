@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 
 use swarm_protocol::workspace::WorkspacePath;
@@ -252,10 +253,25 @@ impl WorkspacePlanner<'_> {
         }
         let text = fs::read_to_string(local_path(&input.path)).unwrap_or_default();
         let user = format!("`{}`", input.path.display_from(&self.working_directory));
-        for name in template_names(&text) {
+        self.warn_about_template_variables(&user, &text);
+    }
+
+    /// Like [`Self::check_template_variables`], for the start of the standard input of the first commands.
+    pub(super) fn check_standard_input_variables(&mut self) {
+        let commands = self.request.tasks.iter().flatten().take(TEMPLATES_MAX);
+        for path in BTreeSet::from_iter(commands.filter_map(|it| it.stdin.as_ref())) {
+            let mut start = Vec::new();
+            let _reported_when_it_is_packed = fs::File::open(path)
+                .and_then(|file| file.take(TEMPLATE_BYTES_MAX).read_to_end(&mut start));
+            self.warn_about_template_variables("standard input", &String::from_utf8_lossy(&start));
+        }
+    }
+
+    fn warn_about_template_variables(&mut self, user: &str, text: &str) {
+        for name in template_names(text) {
             // The items of a job tend to use the same variables.
             if self.template_variables.insert(name.to_owned()) {
-                self.warn_about_mentioned_variables(&user, name.as_bytes());
+                self.warn_about_mentioned_variables(user, name.as_bytes());
             }
         }
     }

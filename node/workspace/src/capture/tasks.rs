@@ -61,6 +61,7 @@ impl WorkspacePlanner<'_> {
             references_by_task.push(Box::from_iter(indices));
         }
         drop(table.indices);
+        self.check_standard_input_variables();
         let mut tasks = self.distribute(table.uses, &references_by_task);
         self.share_repeated_uses(&mut tasks);
         self.named_inputs = paths_used_as(&self.common, PathUse::Sent)
