@@ -1189,6 +1189,7 @@ class TestSharedFiles:
             ("[ -e out/h ] || { echo > {}.t; mv {}.t out/h; }", True),
             ("echo | dd conv=excl of=out/h; : {}", True),
             ("[ out/old -nt /none ] && touch out/old; : {}", True),
+            ("echo new > {}; [ in/a -nt out/old -a in/b -nt out/old ]; true", True),
             ("touch out/old; : {}", False),
             ("touch out/marker; : {}", False),
             ("cat out/old > {}", False),
@@ -1203,6 +1204,19 @@ class TestSharedFiles:
         machine.write({"in/a": "1\n", "in/b": "2\n", "out/old": "0\n"})
 
         run = machine.succeed(f"swarm run '{line}' ::: in/*")
+        assert ("each other's changes" in run.stderr) == is_reported
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "test, is_reported", [("[ -e flag ]", True), ("ls -l", False)]
+    )
+    def test_flag_that_an_earlier_task_has_removed_is_reported(
+        self, machine, test, is_reported
+    ):
+        machine.write({"flag": "", "step": f"{test}; [ $1 = 2 ] || rm flag"})
+        job = machine.succeed("swarm run --detach sh step ::: 1 2").stdout.strip()
+
+        run = machine.succeed(f"swarm wait {job}; swarm attach {job}")
         assert ("each other's changes" in run.stderr) == is_reported
 
     @pytest.mark.parametrize(

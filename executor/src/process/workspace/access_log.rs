@@ -18,6 +18,8 @@ use crate::process::trace::{AccessRecorder, MissCertainty};
 const LIVE_LOG_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of paths that are logged only so that the submitter notices later changes to them.
 const USED_INPUTS_MAX: usize = 256;
+/// How many of them may be files that it has only tested.
+const TESTED_INPUTS_MAX: usize = 16;
 /// How much of a task's files is searched for the names of its temporary files.
 const RESULT_TEXT_BYTES_MAX: u64 = 1 << 20;
 /// What the next task of a persistent worker may continue through a descriptor that is still open.
@@ -186,7 +188,7 @@ impl WorkspaceTree {
         }
     }
 
-    /// The files that the task has read or found absent. Named ones matter only if it `has_changes`.
+    /// The files that the task has read, found absent or tested. Named ones that it has read matter only if it `has_changes`.
     /// The least deeply nested come first, since the others are usually libraries.
     fn used_inputs(
         &self,
@@ -204,6 +206,19 @@ impl WorkspaceTree {
         };
         let mut inputs = Vec::from_iter(recorder.log(is_input).paths);
         inputs.sort_by_cached_key(|(path, _)| path.components().count());
+        let is_tested = |path: &WorkspacePath, kinds: AccessKinds| {
+            kinds.is_only_tested() && self.entry(path).is_some_and(|it| !it.is_directory())
+        };
+        // A program that walks a directory inspects all of its entries.
+        let tested = recorder
+            .log(is_tested)
+            .paths
+            .into_iter()
+            .filter(|(path, _)| {
+                path.parent()
+                    .is_some_and(|it| !recorder.kinds(&it).contains(AccessKinds::LISTED))
+            });
+        inputs.extend(tested.take(TESTED_INPUTS_MAX));
         inputs.truncate(USED_INPUTS_MAX);
         inputs
     }

@@ -28,7 +28,7 @@ pub struct AccessLog {
     /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed, locked,
     /// [observed after a change](AccessKinds::OBSERVED_AFTER_CHANGE)
     /// or used in a [decisive](AccessKinds::decisive) way, and a limited number of those that it has
-    /// read or [found absent](WorkspaceManifest::was_found_absent). Also the directories that it has
+    /// read, tested or [found absent](WorkspaceManifest::was_found_absent). Also the directories that it has
     /// listed and changed, what it has tried to remove in scratch space, and the files that it has
     /// tested and that not everyone may read.
     #[serde(skip_serializing_if = "is_default")]
@@ -165,6 +165,11 @@ impl UnsentMetadata {
 }
 
 impl AccessKinds {
+    /// Whether a task has done nothing with a path but test for it or read its status.
+    pub const fn is_only_tested(self) -> bool {
+        !self.is_empty() && Self::LOOKED_UP.union(Self::INSPECTED).contains(self)
+    }
+
     /// Whether the task has examined a path without writing or creating it.
     pub fn is_only_observed(self) -> bool {
         self.intersects(Self::OBSERVED) && !self.intersects(Self::WRITTEN | Self::CREATED)

@@ -234,7 +234,7 @@ impl ChangeApplier {
         })
     }
 
-    /// Warns once per delivery if a task has read a file that an earlier one has changed, such as a status.
+    /// Warns once per delivery if a task has read or tested a file that an earlier one has changed or removed, such as a status.
     /// Is called for each result in turn, even without changes.
     pub fn check_reads(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
         if self.coordination.has_reported_read {
@@ -248,8 +248,14 @@ impl ChangeApplier {
         };
         let rewritten = &mut self.coordination.rewritten_files;
         let accesses = report.accesses.iter().flat_map(|it| &it.paths);
-        let read =
-            accesses.filter_map(|(path, kinds)| kinds.contains(AccessKinds::READ).then_some(path));
+        let is_in_listing = |path: &WorkspacePath| {
+            let mut logs = report.accesses.iter().zip(path.parent());
+            logs.any(|(log, directory)| log.kinds(&directory).contains(AccessKinds::LISTED))
+        };
+        let read = accesses.filter_map(|(path, kinds)| {
+            let is_tested = kinds.is_only_tested() && !is_in_listing(path);
+            (kinds.contains(AccessKinds::READ) || is_tested).then_some(path)
+        });
         // The log of a task without changes omits named files. It has probably read what others have.
         let named = self
             .manifest
@@ -268,11 +274,14 @@ impl ChangeApplier {
         {
             let path = path.display_from(&self.manifest.working_directory);
             self.warnings.push(format!(
-                "several tasks read files such as `{path}` without seeing each other's changes to them; if they need to, use `-j1`"
+                "several tasks read or tested files such as `{path}` without seeing each other's changes to them; if they need to, use `-j1`"
             ));
             self.coordination.has_reported_read = true;
         }
-        for FileChange { path, .. } in report.changes.iter().filter(|it| it.content_len() > 0) {
+        let changes = report.changes.iter();
+        for FileChange { path, .. } in
+            changes.filter(|it| it.content_len() > 0 || it.kind == FileChangeKind::Remove)
+        {
             // A change that has only refreshed git's index is not delivered, and has no claim.
             if let Some(log) = &report.accesses
                 && self.manifest.entry(task, path).is_some()
