@@ -1595,6 +1595,8 @@ class TestSharedFiles:
         assert (
             "sparse or compressed" in machine.succeed("swarm run du ::: sparse").stderr
         )
+        archiving = machine.succeed("swarm run tar cSf out.tar ::: sparse")
+        assert "sparse or compressed" in archiving.stderr
 
     @pytest.mark.full
     @pytest.mark.parametrize(

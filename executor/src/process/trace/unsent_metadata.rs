@@ -75,7 +75,8 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
     };
     if is_regular_file {
         used.remove(UnsentMetadata::DEVICE);
-        if is_one_of(&["du"]) && !call.has_argument(asks_du_for_lengths) {
+        let skips_holes = is_one_of(&["tar"]) && call.has_argument(asks_tar_for_holes);
+        if skips_holes || (is_one_of(&["du"]) && !call.has_argument(asks_du_for_lengths)) {
             used.insert(UnsentMetadata::BLOCKS);
         }
     } else if is_one_of(&["findmnt", "mountpoint"]) {
@@ -84,6 +85,13 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
         used.insert(UnsentMetadata::DEVICE);
     }
     used
+}
+
+/// The dash is optional before the short options of `tar`.
+fn asks_tar_for_holes(word: &[u8]) -> bool {
+    let short_options = word.strip_prefix(b"-").unwrap_or(word);
+    word.starts_with(b"--sparse")
+        || (short_options.contains(&b'S') && short_options.iter().all(u8::is_ascii_alphabetic))
 }
 
 fn asks_du_for_lengths(word: &[u8]) -> bool {
