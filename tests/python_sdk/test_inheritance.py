@@ -1689,3 +1689,21 @@ def test_table_of_a_class_with_a_metaclass_is_sent(tmp_path: Path) -> None:
             print(*swarm.map(work, [1]))
     """
     assert run_script(script, tmp_path).stdout == "{'USD': [0.9]}\n"
+@pytest.mark.full
+def test_settings_that_the_main_block_resets_are_inherited(tmp_path: Path) -> None:
+    script = """
+        import decimal, multiprocessing, numpy
+        decimal.getcontext().prec = 3
+        numpy.set_printoptions(precision=2, linewidth=50)
+        def read(_):
+            options = numpy.get_printoptions()
+            return decimal.getcontext().prec, options["precision"], options["linewidth"]
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            decimal.getcontext().prec = 28
+            numpy.set_printoptions(precision=8)
+            print(*swarm.map(read, [0]))
+    """
+    assert run_script(script, tmp_path).stdout == "(28, 8, 50)\n"
+
+

@@ -6,6 +6,7 @@ leave a library half configured. Only values that differ from a new process's ar
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import keyword
@@ -65,6 +66,7 @@ NUMPY_PRINT_DEFAULTS = {
 }
 # A worker has no display, so it chooses its own.
 MATPLOTLIB_DISPLAY_KEYS = {"backend", "interactive"}
+MATPLOTLIB_FILE_BACKENDS = ("cairo", "pdf", "pgf", "ps", "svg")
 # These decide how the caller distributes its work.
 DASK_CALLER_KEYS = {"dataframe.shuffle.method", "num_workers", "scheduler"}
 CSV_FIELD_LIMIT_DEFAULT = 131072
@@ -79,8 +81,16 @@ class SettingsGroup(NamedTuple):
     write: Callable[[Any, Values], object]
 
 
+class ChangedValues(Values):
+    """The settings that differ from their `defaults`."""
+
+    defaults: Mapping[str, Any]
+
+
 def changed(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> Values:
-    return {name: it for name, it in values.items() if it != defaults.get(name)}
+    result = ChangedValues(it for it in values.items() if it[1] != defaults.get(it[0]))
+    result.defaults = defaults
+    return result
 
 
 def read_decimal(decimal: Any) -> Values:
@@ -147,7 +157,16 @@ def read_matplotlib(matplotlib: Any) -> Values:
     # Reading the backend through the subclass would select one.
     current, original = map(dict.items, (matplotlib.rcParams, matplotlib.rcParamsOrig))
     values = {name: it for name, it in current if name not in MATPLOTLIB_DISPLAY_KEYS}
-    return changed(values, dict(original))
+    # These decide the format of a file name without an extension.
+    if (backend := dict(current)["backend"]) in MATPLOTLIB_FILE_BACKENDS:
+        values["backend"] = backend
+    return changed(values, dict(original) | {"backend": "agg"})
+
+
+def write_matplotlib(matplotlib: Any, values: Values) -> None:
+    if backend := values.pop("backend", None):
+        matplotlib.use(backend)
+    matplotlib.rcParams.update(values)
 
 
 def read_pandas(pandas: Any) -> Values:
@@ -255,9 +274,7 @@ GROUPS = {
         lambda logging, values: logging.disable(values[""]),
     ),
     "logging's levels": SettingsGroup("logging", read_log_levels, write_log_levels),
-    "matplotlib": SettingsGroup(
-        "matplotlib", read_matplotlib, lambda it, values: it.rcParams.update(values)
-    ),
+    "matplotlib": SettingsGroup("matplotlib", read_matplotlib, write_matplotlib),
     "mimetypes": SettingsGroup(
         "mimetypes",
         read_mimetypes,
@@ -313,10 +330,23 @@ def read_all() -> dict[str, bytes]:
             if (module := sys.modules.get(group.module)) and (
                 values := group.read(module)
             ):
-                groups[name] = cloudpickle.dumps(values)
+                groups[name] = cloudpickle.dumps(dict(values))
         except Exception as error:
             warn(f"calls do not inherit the settings of {name}: {error!r}")
     return groups
+
+
+def reset_all() -> None:
+    """Undo this process's changes. The caller may have undone them too, and then sends nothing."""
+    for group in GROUPS.values():
+        # The caller has warned about a group that cannot be read.
+        with contextlib.suppress(Exception):
+            module = sys.modules.get(group.module)
+            values = group.read(module) if module else None
+            if isinstance(values, ChangedValues):
+                names = values.keys() & values.defaults.keys()
+                if names:
+                    group.write(module, {it: values.defaults[it] for it in names})
 
 
 def write_all(groups: Mapping[str, bytes]) -> None:

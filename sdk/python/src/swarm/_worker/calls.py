@@ -261,6 +261,8 @@ class CallRunner:
                 WriteGuard(shared_directories, can_revert=can_revert),
             ):
                 self.loader.script.execute()
+                if startup.would_fork:
+                    _settings.reset_all()
         except BaseException as error:
             payload = task.embed_own_blobs(serialize_exception(error, task))
             self.import_failure = _wire.CallOutcome(
