@@ -1707,3 +1707,15 @@ def test_settings_that_the_main_block_resets_are_inherited(tmp_path: Path) -> No
     assert run_script(script, tmp_path).stdout == "(28, 8, 50)\n"
 
 
+@pytest.mark.full
+def test_temporary_table_of_a_connection_is_compared(tmp_path: Path) -> None:
+    script = """
+        import sqlite3
+        db = sqlite3.connect("catalog.db", isolation_level=None)
+        db.execute("create temp table wanted(path)")
+        def count(_): return db.execute("select count(*) from wanted").fetchone()
+        if __name__ == "__main__":
+            db.execute("insert into wanted values (1)")
+            list(swarm.map(count, [0]))
+    """
+    assert "value of `db`" in run_script(script, tmp_path).stderr

@@ -490,9 +490,10 @@ def own_content(value: Any) -> bytes:
         with contextlib.suppress(sqlite3.Error):  # closed, or another thread's
             # Unlike `cursor()`, this ignores the user's row factory.
             cursor = sqlite3.Cursor(value)
-            (_, _, file), *_ = cursor.execute("PRAGMA database_list")
+            # Temporary tables and attached databases may be in memory too.
+            files = [file for _, _, file in cursor.execute("PRAGMA database_list")]
             state = [
-                0 if file else value.total_changes,
+                0 if all(files) else value.total_changes,
                 own_content(value.row_factory),
                 *(sorted(cursor.execute(f"PRAGMA {it}")) for it in CONNECTION_PRAGMAS),
             ]
