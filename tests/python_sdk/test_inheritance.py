@@ -1690,6 +1690,24 @@ def test_table_of_a_class_with_a_metaclass_is_sent(tmp_path: Path) -> None:
     """
     assert run_script(script, tmp_path).stdout == "{'USD': [0.9]}\n"
 @pytest.mark.full
+@pytest.mark.parametrize(
+    "member, is_reported",
+    [("(1, it)", True), ("pathlib.Path(it)", True), ("(1, ord(it))", False)],
+)
+def test_order_of_a_set_of_compound_values_is_reported(
+    tmp_path: Path, member: str, is_reported: bool
+) -> None:
+    script = f"""
+        import pathlib
+        KEYS = set({member} for it in "abc")
+        def work(_): return list(KEYS)
+        if __name__ == "__main__":
+            list(swarm.map(work, [1]))
+    """
+    assert ("order differs" in run_script(script, tmp_path).stderr) == is_reported
+
+
+@pytest.mark.full
 def test_settings_that_the_main_block_resets_are_inherited(tmp_path: Path) -> None:
     script = """
         import decimal, multiprocessing, numpy

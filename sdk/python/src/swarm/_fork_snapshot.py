@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import array
 import collections
+import dataclasses
+import datetime
 import dis
+import enum
 import itertools
+import pathlib
 import sys
 import types
 from collections.abc import Iterator, Mapping, Sequence
@@ -105,7 +109,7 @@ class ForkSnapshot:
 
     def _check_sets(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         for name, value in sorted(dict(iterated_values(code, namespace)).items()):
-            if is_set_of_strings(value):
+            if has_random_order(value):
                 print_message(
                     f"warning: `{code.co_name}` iterates over the set `{name}`, whose "
                     "order differs between workers and your program\n"
@@ -216,9 +220,20 @@ def deduplicated_globals(code: types.CodeType) -> Iterator[str]:
                 yield name
 
 
-def is_set_of_strings(value: Any) -> bool:
+def has_random_order(value: Any) -> bool:
     return (
         type(value) in (set, frozenset)
         and len(value) > 1
-        and type(next(iter(value))) in (str, bytes)
+        and has_random_hash(next(iter(value)))
     )
+
+
+def has_random_hash(value: Any) -> bool:
+    """Return whether the hash of a value depends on that of a string, and so on the process."""
+    kind = type(value)
+    if issubclass(kind, (tuple, frozenset)):
+        return any(map(has_random_hash, value))
+    if dataclasses.is_dataclass(kind):
+        return any(map(has_random_hash, attributes_of(value).values()))
+    is_named = issubclass(kind, enum.Enum) and not issubclass(kind, int)
+    return is_named or issubclass(kind, (bytes, datetime.date, pathlib.PurePath, str))
