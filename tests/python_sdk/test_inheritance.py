@@ -1726,6 +1726,21 @@ def test_settings_that_the_main_block_resets_are_inherited(tmp_path: Path) -> No
 
 
 @pytest.mark.full
+def test_callback_of_a_library_sees_the_current_options(tmp_path: Path) -> None:
+    script = """
+        import codecs
+        MARK = "?"
+        def replace(error): return MARK, error.end
+        codecs.register_error("mark", replace)
+        def encode(text): return text.encode("ascii", "mark").decode()
+        if __name__ == "__main__":
+            MARK = "_"
+            print(*swarm.map(encode, [chr(228)]))
+    """
+    assert run_script(script, tmp_path).stdout == "_\n"
+
+
+@pytest.mark.full
 def test_temporary_table_of_a_connection_is_compared(tmp_path: Path) -> None:
     script = """
         import sqlite3

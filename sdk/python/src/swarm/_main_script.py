@@ -51,6 +51,7 @@ class MainScript:
         constant_names: The variables that the import assigns, and nothing else does.
         reassigned_names: Its other variables.
         guarded_names: The names that the guarded block uses, such as `main`.
+        callback_names: The names in the functions that the import may run, or register with a library.
         fingerprint: Changes with the code that the import may run, but not with line numbers.
     """
 
@@ -61,6 +62,7 @@ class MainScript:
     constant_names: frozenset[str]
     reassigned_names: frozenset[str]
     guarded_names: frozenset[str]
+    callback_names: frozenset[str]
     fingerprint: list[tuple[str, Any]]
 
 
@@ -149,6 +151,7 @@ def analyze(main: types.ModuleType, code: types.CodeType) -> MainScript | None:
         guarded_names=frozenset(
             it.argval for it in guarded if it.opname == "LOAD_NAME"
         ),
+        callback_names=frozenset(name for it in called for name in it.co_names),
         fingerprint=fingerprint(unguarded, reachable),
     )
 

@@ -123,6 +123,10 @@ class ScriptVariables:
 
     def add_those_of_callbacks(self, modules: set[str]) -> None:
         """Add what the script's code may use if one of these top-level modules calls it."""
+        # No reference shows whether an installed library calls it, so only small values are sent.
+        for name in sorted(self.script.callback_names & self.script.reassigned_names):
+            if is_option(self.script.namespace.get(name)):
+                self.add(_wire.VariableKey(None, name))
         own_modules, callbacks = find_callbacks(self.script)
         if callbacks and not own_modules.isdisjoint(modules | self.modules):
             for callback in callbacks:
