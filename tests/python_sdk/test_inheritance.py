@@ -1689,6 +1689,47 @@ def test_table_of_a_class_with_a_metaclass_is_sent(tmp_path: Path) -> None:
             print(*swarm.map(work, [1]))
     """
     assert run_script(script, tmp_path).stdout == "{'USD': [0.9]}\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "setup, work, is_lost",
+    [
+        ("calendar.setfirstweekday(6)", "work", True),
+        ("calendar.setfirstweekday(6)", "lambda _: calendar.month(2025, 2)", True),
+        ("socket.setdefaulttimeout(600)", "work", False),
+    ],
+)
+def test_setup_of_a_library_in_a_script_without_a_guard_is_reported(
+    tmp_path: Path, setup: str, work: str, is_lost: bool
+) -> None:
+    script = f"""
+        import calendar, multiprocessing, socket
+        multiprocessing.set_start_method("fork")
+        {setup}
+        {"def work(_): return calendar.month(2025, 2)" if work == "work" else ""}
+        list(swarm.map({work}, [1]))
+    """
+    assert ("does not apply to them" in run_script(script, tmp_path).stderr) == is_lost
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("generator", ["random.Random", "numpy.random.RandomState"])
+def test_seed_for_a_generator_of_the_top_level_is_reported(
+    tmp_path: Path, generator: str
+) -> None:
+    script = f"""
+        import multiprocessing, numpy, random
+        rng = {generator}(0)
+        def draw(_): return rng.random()
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            rng.seed(1)
+            list(swarm.map(draw, [0]))
+    """
+    assert "`rng.seed` in line" in run_script(script, tmp_path).stderr
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(
     "member, is_reported",

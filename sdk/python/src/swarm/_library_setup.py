@@ -1,4 +1,4 @@
-"""Warns about a script that configures an installed library only in its main block.
+"""Warns about a script that configures an installed library in code that workers do not run.
 
 A forked worker would inherit that. `_settings` copies it for common libraries; for the others,
 the state may be anywhere, so this looks at the statements instead.
@@ -15,12 +15,13 @@ import sys
 import textwrap
 import tokenize
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from ._errors import print_message
-from ._main_script import MainScript
+from ._main_script import MainScript, is_installed
 from ._module_state import imported_modules
+from ._pickle import is_random_generator
 
 SETUP_FUNCTION = re.compile(
     r"(^|[._])(add|config|disable|enable|install|load|patch|register|seed|set|update|use)[^.]*$"
@@ -73,19 +74,44 @@ HARMLESS_SETTING = re.compile(
 @functools.lru_cache(maxsize=1)
 def warn_if_lost(script: MainScript, own_modules: frozenset[str]) -> None:
     """Warn once about the first such statement."""
-    tree = parse_script(script)
-    if setup := next(find_lost_setup(tree, script.namespace, own_modules), None):
-        print_message(
-            f"warning: workers are not forked, so `{ast.unparse(setup)}` in line "
-            f"{setup.lineno} of the script does not apply to them\n"
-            "hint: if calls need it, move it to the top level or into an `initializer`"
-        )
+    tree = parse_script(script.wire.path)
+    guards = [
+        it
+        for it in tree.body
+        if isinstance(it, ast.If) and "__name__" in ast.unparse(it.test)
+    ]
+    if setup := next(
+        find_lost_setup(tree, guards, script.namespace, own_modules), None
+    ):
+        report_lost_setup(setup, "to the top level or into an `initializer`")
+
+
+@functools.lru_cache(maxsize=1)
+def warn_if_lost_without_import(own_modules: frozenset[str]) -> None:
+    """Like `warn_if_lost`, if workers get functions by value, and so run no statement of the script."""
+    main = sys.modules["__main__"]
+    path = getattr(main, "__file__", None)
+    if not isinstance(path, str) or is_installed(path):
+        return
+    tree = parse_script(path)
+    definitions = (ast.ClassDef, ast.FunctionDef)
+    statements = [it for it in tree.body if not isinstance(it, definitions)]
+    if setup := next(find_lost_setup(tree, statements, vars(main), own_modules), None):
+        report_lost_setup(setup, "into the function or an `initializer`")
+
+
+def report_lost_setup(setup: ast.expr, destination: str) -> None:
+    print_message(
+        f"warning: workers are not forked, so `{ast.unparse(setup)}` in line "
+        f"{setup.lineno} of the script does not apply to them\n"
+        f"hint: if calls need it, move it {destination}"
+    )
 
 
 @functools.lru_cache(maxsize=1)
 def warn_about_exit_handler(script: MainScript) -> None:
     """Warn once if the top level registers one. Spawned workers run it, unlike forked ones."""
-    for statement in parse_script(script).body:
+    for statement in parse_script(script.wire.path).body:
         match statement:
             case ast.FunctionDef(decorator_list=callees):
                 pass
@@ -102,20 +128,26 @@ def warn_about_exit_handler(script: MainScript) -> None:
             return
 
 
-def parse_script(script: MainScript) -> ast.Module:
+def parse_script(path: str) -> ast.Module:
     """Return the syntax tree, which is empty if the script has become invalid since it was started."""
     try:
-        with tokenize.open(script.wire.path) as file:
+        with tokenize.open(path) as file:
             return ast.parse(file.read())
     except (OSError, SyntaxError, ValueError):
         return ast.Module([], [])
 
 
 def find_lost_setup(
-    tree: ast.Module, namespace: Mapping[str, Any], own_modules: frozenset[str]
+    tree: ast.Module,
+    skipped: Sequence[ast.stmt],
+    namespace: Mapping[str, Any],
+    own_modules: frozenset[str],
 ) -> Iterator[ast.expr]:
-    """Yield the settings that only the caller makes, of libraries that the workers' code uses."""
-    caller_code, worker_code = split_by_process(tree)
+    """Yield the settings that only the caller makes, of libraries that the workers' code uses.
+
+    Workers do not run the `skipped` statements of the top level.
+    """
+    caller_code, worker_code = split_by_process(tree, skipped)
     own_namespace, namespace = namespace, with_local_imports(tree, namespace)
     repeated = set(map(ast.unparse, setup_targets(worker_code)))
     used = {
@@ -128,6 +160,7 @@ def find_lost_setup(
             used.update(map(package_of, list(vars(module).values())))
     draws = uses_global_generator(caller_code, worker_code, namespace, own_modules)
     yield from lost_registrations(caller_code, worker_code, namespace)
+    yield from lost_seeds(caller_code, worker_code, namespace)
     if draws:
         yield from lost_draws(tree, caller_code, namespace)
     libraries = used - HARMLESS_PACKAGES - own_modules - {""}
@@ -336,15 +369,34 @@ def lost_registrations(
                     yield node
 
 
-def split_by_process(tree: ast.Module) -> tuple[list[ast.AST], list[ast.AST]]:
-    """Return the nodes that the main block runs, and those that workers may run."""
+def lost_seeds(
+    caller_code: list[ast.AST], worker_code: list[ast.AST], namespace: Mapping[str, Any]
+) -> Iterator[ast.expr]:
+    """Yield the caller's seeding of a generator that the import creates anew in each worker."""
+    assigned = {
+        it.id
+        for it in worker_code
+        if isinstance(it, ast.Name) and isinstance(it.ctx, ast.Store)
+    }
+    repeated = set(map(ast.unparse, setup_targets(worker_code)))
+    for target in setup_targets(caller_code):
+        match target:
+            case ast.Attribute(
+                value=ast.Name(id=name), attr="seed" | "setstate" | "set_state"
+            ):
+                is_imported = name in assigned and is_random_generator(
+                    namespace.get(name)
+                )
+                if is_imported and ast.unparse(target) not in repeated:
+                    yield target
+
+
+def split_by_process(
+    tree: ast.Module, skipped: Sequence[ast.stmt]
+) -> tuple[list[ast.AST], list[ast.AST]]:
+    """Return the nodes that the `skipped` statements run, and those that workers may run."""
     functions = functions_by_callee(tree)
-    guards = [
-        it
-        for it in tree.body
-        if isinstance(it, ast.If) and "__name__" in ast.unparse(it.test)
-    ]
-    caller_code = with_called_functions(guards, functions)
+    caller_code = with_called_functions(skipped, functions)
     callees = {it.func for it in caller_code if isinstance(it, ast.Call)}
     passed = {callee_name(it) for it in caller_code if it not in callees}
     only_called = {
@@ -357,9 +409,10 @@ def split_by_process(tree: ast.Module) -> tuple[list[ast.AST], list[ast.AST]]:
         part
         for it in tree.body
         for part in parts_of(it)
-        if part not in guards and part not in only_called
+        if part not in skipped and part not in only_called
     ]
-    return caller_code, with_called_functions(shared, functions)
+    lambdas = [it for it in caller_code if isinstance(it, ast.Lambda)]
+    return caller_code, with_called_functions([*shared, *lambdas], functions)
 
 
 def parts_of(statement: ast.stmt) -> list[ast.AST]:

@@ -243,6 +243,8 @@ class JobSubmitter:
             _file_offsets.note_open_files()
         elif self._script:
             _library_setup.warn_about_exit_handler(self._script)
+        elif self.would_fork:
+            _library_setup.warn_if_lost_without_import(own_modules)
         compared = own_modules if self.compares_modules else frozenset()
         for name, module in _module_state.imported_modules(compared):
             if name not in self._module_digests:
