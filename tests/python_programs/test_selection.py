@@ -151,6 +151,19 @@ print(*swarm.map(lambda _: private.KEY, [1], include=sys.argv[1:]))
         assert workstation.succeed("python main.py private.py").stdout == "7\n"
 
 
+@pytest.mark.full
+def test_patterns_may_come_from_an_iterator(workstations):
+    main = """import pathlib, swarm
+def read(_): return open("pw" + str(".secret")).read()
+print(*swarm.map(read, [1], exclude=pathlib.Path().glob("*.secret")))
+"""
+    with workstations.create() as workstation:
+        workstation.write({"main.py": main, "pw.secret": SECRET})
+
+        run = workstation.run("python main.py")
+        assert SECRET not in run.stdout and "excluded" in run.stderr
+
+
 def test_previews_list_what_would_be_sent(workstations):
     job = 'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.a = { dir = "d" }\n'
     with workstations.create() as workstation:

@@ -24,6 +24,7 @@ from ._capture import CapturePass
 from ._errors import warn
 from ._executor import Executor
 from ._future import Future
+from ._options import with_lists
 from ._paths import is_user_code
 from ._worker.joblib_call import NestedCall
 
@@ -98,6 +99,8 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         self.may_expect_threads = kwargs.get("prefer") == "threads"
         if self.may_expect_threads and is_loop_of_user():
             self.warn_about_threads()
+        # Each loop reads the options anew.
+        self.backend_kwargs.update(with_lists(self.backend_kwargs))
         arguments = {**self.backend_kwargs, **kwargs}
         self.options = {
             "max_workers": n_jobs if n_jobs > 0 else None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -58,6 +58,7 @@ class JobOptions:
     keep: str | None = None
 
     def __post_init__(self) -> None:
+        vars(self).update(with_lists(vars(self)))
         if self.max_workers is not None and self.max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         if self.timeout_seconds is not None and not self.timeout_seconds > 0:
@@ -125,6 +126,14 @@ def as_strings(values: Any) -> tuple[str, ...]:
     """Convert strings or paths, or a single one, to a tuple of strings."""
     is_single = isinstance(values, (str, os.PathLike))
     return tuple(map(os.fspath, [values] if is_single else values))
+
+
+def with_lists(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace iterators such as `Path().glob("*.key")`, which can be read only once."""
+    return {
+        name: list(value) if isinstance(value, Iterator) else value
+        for name, value in options.items()
+    }
 
 
 def without_defaults(**keys: Any) -> dict[str, Any]:
