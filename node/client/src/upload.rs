@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //! - The upload fails unless every stored blob has the hash that the job references.
+//! - No byte is sent before its file has been hashed again, since a path may lead to another file by now.
 //! - Small blobs are batched, because each request costs the node an fsync.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use swarm_api::remote_node_of;
 use swarm_api::view::{BATCH_BLOBS_MAX, BATCH_CONTENT_BYTES_MAX};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, hash_mismatch_error};
 use swarm_jobfile::{BlobContentSource, LocalBlobToUpload};
+use swarm_protocol::Hash;
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
 
@@ -151,9 +153,9 @@ async fn upload_single(
             Ok(())
         }
         BlobContentSource::File(path) => {
-            let file = tokio::fs::File::open(path)
-                .await
-                .map_err(|error| read_error(path, &error))?;
+            let (source, expected) = (path.clone(), blob.clone());
+            let file = blocking(move || open_verified(&source, &expected, growth)).await?;
+            let file = tokio::fs::File::from_std(file);
             let chunks =
                 ReaderStream::with_capacity(file.take(growth.read_limit(blob.len)), CHUNK_BYTES);
             let counted = Arc::clone(progress);
@@ -186,16 +188,10 @@ async fn upload_multiple(
     .await?;
     let stored = client.put_batch(&bytes).await?;
     progress.advance(bytes.iter().map(|bytes| bytes.len() as u64).sum());
-    let Some((mismatched, stored)) = blobs
-        .iter()
-        .zip(stored)
-        .find(|(blob, stored)| blob.hash != *stored)
-    else {
-        return Ok(());
-    };
-    match &mismatched.location {
-        BlobContentSource::File(path) => Err(file_changed_error(path)),
-        BlobContentSource::Memory(_) => Err(hash_mismatch_error(mismatched.hash, stored)),
+    let mut hashes = blobs.iter().map(|blob| blob.hash).zip(stored);
+    match hashes.find(|(expected, stored)| expected != stored) {
+        Some((expected, stored)) => Err(hash_mismatch_error(expected, stored)),
+        None => Ok(()),
     }
 }
 
@@ -209,7 +205,29 @@ fn read_blob(blob: LocalBlobToUpload, growth: FileGrowthPolicy) -> Result<ByteBu
     let limit = growth.read_limit(blob.len);
     let read = File::open(&path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
     read.map_err(|error| read_error(&path, &error))?;
-    Ok(ByteBuf::from(bytes))
+    match Hash::of(&bytes) == blob.hash {
+        true => Ok(ByteBuf::from(bytes)),
+        false => Err(file_changed_error(&path)),
+    }
+}
+
+/// Opens a file at its start, if it still has the content of `blob`.
+fn open_verified(
+    path: &Path,
+    blob: &LocalBlobToUpload,
+    growth: FileGrowthPolicy,
+) -> Result<File, ApiError> {
+    let mut hasher = blake3::Hasher::new();
+    let mut open = || {
+        let mut file = File::open(path)?;
+        hasher.update_reader((&file).take(growth.read_limit(blob.len)))?;
+        file.rewind().map(|()| file)
+    };
+    let file = open().map_err(|error| read_error(path, &error))?;
+    match hasher.finalize().as_bytes() == blob.hash.as_bytes() {
+        true => Ok(file),
+        false => Err(file_changed_error(path)),
+    }
 }
 
 fn read_error(path: &Path, error: &io::Error) -> ApiError {
@@ -228,9 +246,26 @@ fn file_changed_error(path: &Path) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use swarm_protocol::Hash;
-
     use super::*;
+
+    #[test]
+    fn file_with_other_content_is_not_read_for_an_upload() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let blob = LocalBlobToUpload {
+            hash: Hash::of(b"public"),
+            len: 6,
+            location: BlobContentSource::File(file.path().into()),
+        };
+        for (content, growth, is_read) in [
+            ("secret", FileGrowthPolicy::UploadPrefix, false),
+            ("public log", FileGrowthPolicy::Fail, false),
+            ("public log", FileGrowthPolicy::UploadPrefix, true),
+        ] {
+            std::fs::write(file.path(), content).unwrap();
+            assert_eq!(read_blob(blob.clone(), growth).is_ok(), is_read);
+            assert_eq!(open_verified(file.path(), &blob, growth).is_ok(), is_read);
+        }
+    }
 
     #[test]
     fn small_blobs_are_batched_and_large_ones_sent_alone() {
