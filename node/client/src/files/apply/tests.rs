@@ -303,7 +303,10 @@ fn directory_with_a_new_local_file_is_not_removed() {
 
 #[test]
 fn hostile_report_changes_nothing() {
-    let run = TestRun::new().sent("a", "1").placeholder("../secret", "s");
+    let run = TestRun::new()
+        .sent("a", "1")
+        .sent("d/e/f", "1")
+        .placeholder("../secret", "s");
     let start = || run.result(0).write("0", "harmless");
     let mut unsorted = start().write("z", "");
     unsorted.keeps_order = true;
@@ -317,11 +320,12 @@ fn hostile_report_changes_nothing() {
         start().write("missing/x", "x"),
         start().symlink("l", "..").write("l/outside", "x"),
         start().write("b", "1").write("b", "2"),
+        start().remove("d").write("d/e/f", "x"),
         unsorted.write("b", ""),
     ] {
         let problems = run.apply(&[&hostile]);
         assert!(problems[0].contains("refused"), "{problems:?}");
-        assert_eq!(run.files(), ["a=1"]);
+        assert_eq!(run.files(), ["a=1", "d/e/f=1"]);
     }
     assert!(!run.root.join("outside").exists());
 }

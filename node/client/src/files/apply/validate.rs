@@ -135,8 +135,19 @@ impl<'a> ReportValidator<'a, '_> {
             // The sandbox provides `/` and `/tmp` without an entry.
             None => parent.mount_point().is_none() || self.scope(&parent) == WriteScope::Scratch,
         };
+        // The policy lifts its guards for a directory that is removed, but that removal may not succeed.
+        let mut ancestors = parent.ancestors().filter_map(|it| earlier.get(&it));
+        let is_in_removed_directory = ancestors.any(|it| {
+            !matches!(
+                it,
+                FileChangeKind::CreateDirectory
+                    | FileChangeKind::Metadata
+                    | FileChangeKind::MovedCache { .. }
+            )
+        });
         let is_valid = match earlier.get(&parent) {
             _ if change.kind == FileChangeKind::Remove => was_directory,
+            _ if is_in_removed_directory => false,
             None | Some(FileChangeKind::Metadata) => was_directory,
             Some(kind) => **kind == FileChangeKind::CreateDirectory,
         };
