@@ -32,6 +32,7 @@ use super::validate::AcceptedChange;
 use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
 use crate::files::client_directories::{cache_locations, locations_of};
+use crate::files::on_demand::{real_location, resolve_lexically};
 use crate::files::tree::{FileStatus, FileTree, as_std_path};
 
 /// What the checks of all results of a run have in common.
@@ -499,14 +500,17 @@ impl ResultPolicy<'_> {
     }
 }
 
-/// Whether a file is an ignore file, or one above it links to it.
+/// Whether a file is an ignore file, or one above it links to it. It need not exist.
 pub(in crate::files) fn has_ignore_rules(path: &Path) -> bool {
+    let mut ignore_files = path.ancestors().skip(1).map(|it| it.join(IGNORE_FILE_NAME));
     let Ok(existing) = path.symlink_metadata() else {
-        return false;
+        // A dangling link stops later jobs, until its target is created with any patterns.
+        return ignore_files.any(|link| {
+            let text = link.read_link();
+            text.is_ok_and(|it| real_location(&resolve_lexically(&link, &it)) == path)
+        });
     };
-    path.ancestors()
-        .skip(1)
-        .map(|it| it.join(IGNORE_FILE_NAME))
+    ignore_files
         .filter(|it| it.exists())
         .any(|it| identities_behind(&it).contains(&(existing.dev(), existing.ino())))
 }
