@@ -178,6 +178,8 @@ pub struct ChangeApplier {
     /// Once a result has changed an ignore file, knows it as it was before.
     former_selector: Option<FileSelector>,
     warnings: Vec<String>,
+    /// Those that the `warnings` mention. If this process is killed first, the next run does.
+    unreported_evictions: Vec<Eviction>,
     has_reported_uncopied_cache: bool,
     has_reported_header: bool,
     summary: ApplySummary,
@@ -260,6 +262,7 @@ impl ChangeApplier {
             variables: WithheldVariableMonitor::default(),
             coordination: CoordinationMonitor::default(),
             warnings: journal.unshown_warnings().to_vec(),
+            unreported_evictions: Vec::new(),
             has_reported_uncopied_cache: false,
             has_reported_header: false,
             journal,
@@ -406,6 +409,8 @@ impl ChangeApplier {
         if !self.journal.unshown_warnings().is_empty() {
             let _repeated_at_worst = self.journal.record(JournalRecord::WarningsShown);
         }
+        let evictions = self.unreported_evictions.drain(..);
+        evictions.for_each(Eviction::mark_reported);
         std::mem::take(&mut self.warnings)
     }
 
@@ -455,7 +460,7 @@ impl ChangeApplier {
         if let Some(runs) = runs_without(TrashSection::Originals) {
             self.warn_about_loss(format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"));
         }
-        evicted.into_iter().for_each(Eviction::mark_reported);
+        self.unreported_evictions.extend(evicted);
     }
 
     fn warn_about_new_evictions(&mut self) {
