@@ -4366,6 +4366,11 @@ class TestClientDirectories:
         assert_failed(machine.run("swarm run touch ::: .SWARM-TMP-a"), "swarm")
         assert not machine.path(".SWARM-TMP-a").exists()
 
+    def test_file_does_not_get_the_name_of_a_cached_layer(self, machine):
+        machine.write({"thesis": "text", "step": f"mv thesis {'0' * 64}-4.tar.zst"})
+
+        assert_failed(machine.run("swarm run --once 'sh < step'"), "swarm keeps")
+
     def test_cache_does_not_become_a_temporary_directory(self, machine):
         machine.write({"c/CACHEDIR.TAG": CACHE_TAG, "step": "mv c swarm-tmp-abc"})
 

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use swarm_protocol::{BlobRef, Hash};
+use swarm_workspace::selector::STAGING_PREFIX;
 use tempfile::NamedTempFile;
 
 use crate::PackedLayer;
@@ -64,7 +65,7 @@ impl PackCache {
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700);
         builder.create(&self.directory)?;
-        NamedTempFile::new_in(&self.directory)
+        NamedTempFile::with_prefix_in(STAGING_PREFIX, &self.directory)
     }
 
     /// Stores an archive. It is not synced: a crash leaves it too short, which `get` detects.
@@ -85,13 +86,17 @@ impl PackCache {
     /// Deletes the least recently used archives beyond `bytes_max`, their keys, and the temporary
     /// files of killed processes. What cannot be deleted is left for the next call.
     pub(super) fn evict(&self, bytes_max: u64, now: SystemTime) {
+        // A task may have moved one of the user's files here, but not under such a name.
+        let is_own = |name: &str| name.starts_with(STAGING_PREFIX) || is_cached_layer_name(name);
         let mut keys = Vec::new();
         let mut files = Vec::new();
         let entries = fs::read_dir(&self.directory).into_iter().flatten();
         for entry in entries.flatten() {
             if entry.file_type().is_ok_and(|it| it.is_symlink()) {
                 keys.push(entry.path());
-            } else if let Ok(metadata) = entry.metadata() {
+            } else if is_own(&entry.file_name().to_string_lossy())
+                && let Ok(metadata) = entry.metadata()
+            {
                 let last_use = metadata.modified().unwrap_or(now);
                 files.push((last_use, metadata.len(), entry.path()));
             }
@@ -120,6 +125,11 @@ impl PackCache {
     fn key_path(&self, key: Hash) -> PathBuf {
         self.directory.join(format!("{}.key", key.to_hex()))
     }
+}
+
+/// Whether a cache would take a file with this name for one of its archives, and delete it in time.
+pub fn is_cached_layer_name(name: &str) -> bool {
+    parse_archive_name(name).is_some()
 }
 
 fn archive_name(blob: BlobRef) -> String {

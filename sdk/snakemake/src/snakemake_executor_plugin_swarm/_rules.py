@@ -104,7 +104,8 @@ class RuleCommands:
     def _new_file(self, name: str) -> Path:
         """Return the path for a file that exists until the job ends."""
         # Concurrent jobs use the same names, so each file has its own directory.
-        directory = tempfile.TemporaryDirectory(prefix="swarm-", dir=".snakemake")
+        # swarm lets no task move one of the user's files into a directory with this prefix.
+        directory = tempfile.TemporaryDirectory(prefix="swarm-tmp-", dir=".snakemake")
         path = Path(self.cleanup.enter_context(directory), name).absolute()
         self.paths.append(str(path))
         return path

@@ -16,6 +16,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use swarm_environment::is_cached_layer_name;
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
     WorkspaceTask,
@@ -249,7 +250,11 @@ impl ResultPolicy<'_> {
     fn adds_to_cache(&self, accepted: &AcceptedChange<'_>) -> bool {
         let target = &accepted.target;
         let mut paths = self.context.cache_paths.iter();
-        let is_temporary = |name: &[u8]| name.starts_with(TEMPORARY_DIRECTORY_PREFIX.as_bytes());
+        // Another project may have its own cache.
+        let is_temporary = |name: &[u8]| {
+            name.starts_with(TEMPORARY_DIRECTORY_PREFIX.as_bytes())
+                || str::from_utf8(name).is_ok_and(is_cached_layer_name)
+        };
         match accepted.change.kind {
             FileChangeKind::Remove | FileChangeKind::Metadata | FileChangeKind::CreateDirectory => {
                 false
