@@ -78,8 +78,7 @@ pub fn withhold_files(
             }
             None => withholds_planted_link(&mut selector, destination, source),
         };
-        let reason =
-            reason.filter(|it| *it != WithheldFileReason::Credential || !has_no_secret(source));
+        let reason = reason.and_then(|it| unless_harmless(&mut selector, source, it));
         withheld.extend(reason.map(|reason| (source.clone(), reason)));
         reason.is_none()
     });
@@ -199,6 +198,25 @@ pub(crate) fn is_within_credential(path: &Path) -> bool {
     let is_prefix = |directory: &Path| InstallationPrefix::at(directory).is_some();
     path.ancestors()
         .any(|it| has_credential_name(it) && !is_prefix(it))
+}
+
+/// Why a file stays behind, if its content [shows](has_no_secret) that a `reason` by its name does not hold.
+fn unless_harmless(
+    selector: &mut FileSelector,
+    path: &Path,
+    reason: WithheldFileReason,
+) -> Option<WithheldFileReason> {
+    if reason != WithheldFileReason::Credential || !has_no_secret(path) {
+        return Some(reason);
+    }
+    // The user may know better. A library's own certificates are not theirs to judge.
+    let is_installed = path
+        .iter()
+        .any(|it| it == "site-packages" || it == "dist-packages");
+    let path = WorkspacePath::new(path.as_os_str().as_bytes()).ok()?;
+    let anchors = selector.excluding_directories(&path, false);
+    (!is_installed && !anchors.is_ok_and(|it| it.is_empty()))
+        .then_some(WithheldFileReason::Excluded)
 }
 
 /// Whether a file is harmless despite its name, because it is empty or has only certificates.
