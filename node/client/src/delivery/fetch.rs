@@ -4,6 +4,8 @@
 //! record shows that this user submitted it from this machine.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest, Wor
 use tokio::sync::mpsc;
 
 use super::misses::submission_time;
-use super::state::was_submitted_here;
+use super::state::{LocalRunState, was_submitted_here};
 use super::{DeliveryRole, DeliverySession, UserInterrupt, WorkspaceJob};
 use crate::SwarmClient;
 use crate::files::apply::Destination;
@@ -46,6 +48,9 @@ pub async fn attach_to_commands(
     let job = fetch_workspace(client, detail, blobs).await?;
     let is_local_node_submitter = client.status().await?.node == detail.item.submitter;
     let is_owner = was_submitted_here(&job, is_local_node_submitter)?;
+    if is_owner && !LocalRunState::open(&job)?.claim_for_job(id, &detail.item.job) {
+        check_repeated_in_project(id, &job.manifest.working_directory)?;
+    }
     let destination = match directory {
         Some(directory) => below(directory)?,
         None if is_owner => Destination::InPlace,
@@ -75,6 +80,17 @@ pub async fn attach_to_commands(
     session
         .deliver(Arc::new(job), destination, interrupts)
         .await
+}
+
+/// Fails unless the user is where the run that a job repeats was started. A node could otherwise pass off
+/// the workspace of another project as that job's, and so change and read the files there.
+fn check_repeated_in_project(id: &str, working_directory: &WorkspacePath) -> Result<(), ApiError> {
+    let directory = Path::new(OsStr::from_bytes(working_directory.as_bytes()));
+    if std::env::current_dir().is_ok_and(|it| it.starts_with(directory)) {
+        return Ok(());
+    }
+    let message = format!("{id} repeats an earlier job in `{working_directory}`");
+    Err(ApiError::new(ErrorCode::Usage, message).hint("if you expect that, attach to it there"))
 }
 
 /// Creates a destination directory. Its path is canonical, because it names the journal.

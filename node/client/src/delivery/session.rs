@@ -518,11 +518,14 @@ impl RunningSession<'_> {
         job: Arc<WorkspaceJob>,
         destination: Destination,
     ) -> Result<DeliveryWorker, ApiError> {
-        let state = LocalRunState::open(&job)?;
+        let mut state = LocalRunState::open(&job)?;
         if self.session.role == DeliveryRole::Submitter {
             state.record_submission(&job)?;
         }
         let is_in_place = matches!(destination, Destination::InPlace);
+        if is_in_place && !state.claim_for_job(self.session.id, self.session.full_id) {
+            state.keep_originals();
+        }
         let ids = DeliveredJob {
             id: self.session.id.to_owned(),
             full_id: self.session.full_id.to_owned(),

@@ -32,6 +32,8 @@ const PROTECTIVE_RECORDS_MAX: usize = 10_000;
 const RECORD_NAME_BYTES_MIN: usize = 16;
 /// The subdirectory with one file for each submission.
 const RECORDS_DIRECTORY: &str = "submitted";
+/// Marks the file beside such a record that has the id of its job. It expires like that.
+const FIRST_JOB_EXTENSION: &str = "1";
 const TRASH_DIRECTORY: &str = "trash";
 
 /// The local state of one run, which `swarm retry` continues.
@@ -137,6 +139,25 @@ impl LocalRunState {
             remove_surplus_records(&self.directory.join(name), PROTECTIVE_RECORDS_MAX);
         }
         Ok(())
+    }
+
+    /// Records the short and full id of the first job that has this workspace, and returns whether they are
+    /// these. A later one comes from `swarm retry`, or from any node that still has the blobs.
+    pub(super) fn claim_for_job(&self, id: &str, full_id: &str) -> bool {
+        let ids = format!("{id} {full_id}");
+        let record = self.record_path().with_extension(FIRST_JOB_EXTENSION);
+        match fs::read_to_string(&record) {
+            Ok(first_ids) => first_ids == ids,
+            Err(_) => {
+                let _the_next_job_then_counts_as_the_first = fs::write(record, ids);
+                true
+            }
+        }
+    }
+
+    /// Ignores the submitter's `--no-trash`.
+    pub(super) const fn keep_originals(&mut self) {
+        self.keeps_originals = true;
     }
 
     /// Returns the options for delivering the run to `destination`, which has its own journal.
