@@ -417,9 +417,34 @@ impl WorkspacePlanner<'_> {
             Some((resolved, _)) if self.leaves_missing_directory(&resolved) => {
                 self.add_guess(base, text, role, uses)
             }
-            Some((resolved, role)) => self.add_resolved(&resolved, role, uses),
+            Some((resolved, role)) => self.add_known_part(&resolved, text, role, uses),
             None => Ok(()),
         }
+    }
+
+    /// Adds what `text` has been resolved to. The user has not named the directory of a file whose
+    /// name is computed, so outside the project that is only listed.
+    fn add_known_part(
+        &mut self,
+        resolved: &ResolvedPath,
+        text: &[u8],
+        role: WordRole,
+        uses: &mut PathUses,
+    ) -> Result<(), CaptureError> {
+        let path = &resolved.path;
+        if !text.contains(&UNKNOWN) || !resolved.is_directory() || self.selector.is_in_project(path)
+        {
+            return self.add_resolved(resolved, role, uses);
+        }
+        if role != WordRole::Input {
+            return self.add_resolved(resolved, WordRole::OutputDirectory, uses);
+        }
+        let was_named = self.named_directories.contains(path);
+        self.add_resolved(resolved, role, uses)?;
+        if !was_named && self.named_directories.remove(path) {
+            self.parent_directories.insert(path.clone());
+        }
+        Ok(())
     }
 
     /// Adds text that may or may not be meant as a path. What is withheld becomes a placeholder.
@@ -435,7 +460,7 @@ impl WorkspacePlanner<'_> {
         };
         let is_too_uncertain = role == WordRole::Text && self.needs_whole_word(&resolved)?;
         if !is_too_uncertain && !self.needs_own_name(&resolved)? {
-            return self.add_resolved(&resolved, role, uses);
+            return self.add_known_part(&resolved, text, role, uses);
         }
         if resolved.file.is_some() {
             uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
