@@ -225,6 +225,11 @@ impl WorkspacePlanner<'_> {
         let has_linked_rules = directory
             .ancestors()
             .any(|it| walk.linked_rule_directories.contains(&it));
+        // A directory such as `..` is rarely meant as an input, so the project's rules hold there too.
+        let is_around_project = !self.selector.is_in_project(directory)
+            && directory.ancestors().any(|it| {
+                self.named_directories.contains(&it) && self.working_directory.starts_with(&it)
+            });
         for (path, file) in children {
             if self.home.as_ref() == Some(directory)
                 && path.file_name().is_some_and(|it| it.starts_with(b"."))
@@ -238,6 +243,10 @@ impl WorkspacePlanner<'_> {
             let is_named = || path.ancestors().any(|it| self.named_paths.contains(&it));
             let is_withheld = budget.is_none()
                 || (!is_named() && self.selector.is_sent_on_demand(&path, is_directory))
+                || (is_around_project
+                    && !is_named()
+                    && !self.working_directory.starts_with(&path)
+                    && self.selector.is_hidden_or_git_ignored(&path, is_directory))
                 || self.is_withheld(&path, is_directory)?;
             // The other links in a directory such as `build` lead to ordinary sources.
             let has_private_name = is_hidden(&path)
