@@ -179,7 +179,7 @@ impl WorkspacePlanner<'_> {
             return Err(CaptureError::SystemDirectory(resolved.path));
         }
         if resolved.is_directory() && !self.is_protected(&resolved.path) {
-            self.add_tree(&resolved.path, uses)?;
+            self.add_tree(&resolved, uses)?;
         }
         let paths = resolved.link.iter().chain([&resolved.path]);
         let paths = paths.filter(|path| !self.is_protected(path));
@@ -207,7 +207,7 @@ impl WorkspacePlanner<'_> {
             if resolved.is_fifo() {
                 return Err(CaptureError::Pipe(resolved.path));
             } else if resolved.is_directory() {
-                self.add_tree(&resolved.path, &mut uses)?;
+                self.add_tree(&resolved, &mut uses)?;
             } else if is_system_path {
                 self.add_system_file(&resolved)?;
             } else if resolved.is_file() {
@@ -400,6 +400,7 @@ impl WorkspacePlanner<'_> {
 
     pub(super) fn classify(&mut self, resolved: &ResolvedPath) -> Result<NamedPath, CaptureError> {
         let links = self.file_system.links_of(resolved);
+        self.selector.apply_patterns_through(&links);
         Ok(self.selector.classify_named(&links, &resolved.path)?)
     }
 
@@ -588,9 +589,12 @@ impl WorkspacePlanner<'_> {
     /// Sends a named directory. What the selector withholds in it becomes a placeholder.
     pub(super) fn add_tree(
         &mut self,
-        root: &WorkspacePath,
+        resolved: &ResolvedPath,
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
+        let root = &resolved.path;
+        let links = self.file_system.links_of(resolved);
+        self.selector.apply_patterns_through(&links);
         let mut pending = vec![(root.clone(), false)];
         while let Some((directory, is_withheld)) = pending.pop() {
             if self.use_share(&directory) {

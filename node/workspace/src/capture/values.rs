@@ -167,7 +167,7 @@ impl WorkspacePlanner<'_> {
             && resolved.is_directory()
             && self.file_system.directory_kind(path) != DirectoryKind::VirtualEnvironment
         {
-            self.add_tree(path, uses)?;
+            self.add_tree(resolved, uses)?;
         }
         if is_item && resolved.file.is_some() {
             let paths = resolved.link.iter().chain([path]);

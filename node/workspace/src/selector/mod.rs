@@ -18,6 +18,7 @@ mod git_config;
 mod git_rules;
 mod git_syntax;
 mod ignore_rules;
+mod link_aliases;
 mod on_demand;
 mod path_records;
 mod pattern_prefixes;
@@ -46,6 +47,7 @@ pub use self::ignore_rules::{
 use self::ignore_rules::{
     IgnoreRules, PatternSense, database_of_sidecar, is_credential_parent, original_of_copy,
 };
+use self::link_aliases::LinkAliases;
 use self::on_demand::OnDemandRecords;
 pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY};
 use self::path_records::PathRecords;
@@ -110,6 +112,7 @@ pub struct FileSelector {
     home: Option<WorkspacePath>,
     ignore_rules: IgnoreRules,
     git_rules: GitIgnoreRules,
+    link_aliases: LinkAliases,
     on_demand: OnDemandRecords,
     delivered_scripts: PathRecords,
     pattern_prefixes: PatternPrefixes,
@@ -186,6 +189,7 @@ impl FileSelector {
         Ok(Self {
             ignore_rules: IgnoreRules::new(working_directory, excludes)?,
             git_rules: GitIgnoreRules::new(working_directory),
+            link_aliases: LinkAliases::new(working_directory),
             working_directory: working_directory.clone(),
             on_demand: OnDemandRecords::default(),
             delivered_scripts: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
@@ -616,6 +620,7 @@ impl FileSelector {
             });
         };
         let links = links_on_the_way(path);
+        self.apply_patterns_through(&links);
         let (entry_links, directory) = (self.entry_links.clone(), self.working_directory.clone());
         let on_entry = self.delivered_link_to_private_directory(&entry_links, &directory)?;
         let disguised = |(link, reason)| NamedPath::Disguised {
@@ -741,9 +746,37 @@ impl FileSelector {
                 let anchors = self
                     .ignore_rules
                     .excluding_directories(path, is_directory, named)?;
-                (!anchors.is_empty()).then_some(WithheldFileReason::Excluded)
+                (!anchors.is_empty() || self.has_excluded_alias(path, is_directory, named)?)
+                    .then_some(WithheldFileReason::Excluded)
             },
         )
+    }
+
+    /// Has the patterns for the paths through these `links` apply behind them too.
+    pub fn apply_patterns_through(&mut self, links: &[(WorkspacePath, WorkspacePath)]) {
+        links.iter().for_each(|it| self.link_aliases.add(it));
+    }
+
+    /// Whether a pattern matches an entry as it is spelled through a link to a directory around it.
+    fn has_excluded_alias(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+        named: Option<&WorkspacePath>,
+    ) -> Result<bool, IgnorePatternError> {
+        for link in self.link_aliases.links_above(path) {
+            let Some(alias) = link_aliases::through(path, &link) else {
+                continue;
+            };
+            let named = named.and_then(|it| link_aliases::through(it, &link));
+            let anchors =
+                self.ignore_rules
+                    .excluding_directories(&alias, is_directory, named.as_ref())?;
+            if !anchors.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The directories whose patterns match the path itself.

@@ -415,6 +415,8 @@ impl MissChecker {
         let is_credential = resolved
             .route()
             .any(|it| self.selector.is_within_credential(&it));
+        let links = file_system.links_of(resolved);
+        self.selector.apply_patterns_through(&links);
         // An invalid ignore file was meant to exclude something.
         let withheld = match self
             .selector
