@@ -164,6 +164,22 @@ print(*swarm.map(read, [1], exclude=pathlib.Path().glob("*.secret")))
         assert SECRET not in run.stdout and "excluded" in run.stderr
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("patterns", ["vpn.pem", "*\n!*/\n!*.py"])
+def test_excluded_certificate_of_a_package_is_not_shipped(workstations, patterns):
+    files = {
+        ".swarmignore": patterns,
+        "package/__init__.py": "def same(x): return x",
+        "package/vpn.pem": f"-----BEGIN CERTIFICATE-----\n{SECRET}\n",
+        "main.py": "import package, swarm; list(swarm.map(package.same, [1]))",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+
+        run = workstation.succeed("python main.py")
+        assert "vpn.pem" in run.stderr and "excluded" in run.stderr
+
+
 def test_previews_list_what_would_be_sent(workstations):
     job = 'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.a = { dir = "d" }\n'
     with workstations.create() as workstation:

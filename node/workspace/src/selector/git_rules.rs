@@ -230,7 +230,11 @@ impl Spelling {
             Self::Exact => {
                 let mut builder = GitignoreBuilder::new(local_path(anchor));
                 for line in lines {
-                    let _other_lines_apply = builder.add_line(None, line);
+                    // git accepts ranges such as `[z-a]`.
+                    if builder.add_line(None, line).is_err() && !line.starts_with('!') {
+                        let _other_lines_apply =
+                            builder.add_line(None, &git_syntax::widen_brackets(line));
+                    }
                 }
                 builder.build()
             }
@@ -326,7 +330,12 @@ pub(super) fn read_lines(files: &[PathBuf]) -> Vec<String> {
 fn lines_of(content: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(content);
     let lines = text.trim_start_matches('\u{feff}').lines();
-    lines.map(str::to_owned).collect()
+    // A name in another encoding cannot be spelled. Ignoring too much only costs a retry.
+    let widen = |line: &str| match line.starts_with('!') {
+        true => line.to_owned(),
+        false => line.replace(char::REPLACEMENT_CHARACTER, "?*"),
+    };
+    lines.map(widen).collect()
 }
 
 /// Whether access to a file is denied at a place that no task of this user can have changed.

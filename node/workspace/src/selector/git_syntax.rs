@@ -27,6 +27,8 @@ pub(super) fn translate(line: &str) -> String {
                 translated.push('\\');
                 translated.extend(take_character(&mut rest));
             }
+            // For git, a longer run of asterisks is the same as two.
+            '*' if translated.ends_with("**") && !translated.ends_with("\\**") => {}
             '{' | '}' => translated.extend(['\\', character]),
             '[' if let Some((expression, after)) = translate_brackets(rest) => {
                 translated += &expression;
@@ -36,6 +38,15 @@ pub(super) fn translate(line: &str) -> String {
         }
     }
     translated
+}
+
+/// A line in which everything from the first bracket expression to the last matches any text.
+pub(super) fn widen_brackets(line: &str) -> String {
+    let parts = line.split_once('[').zip(line.rsplit_once(']'));
+    parts.map_or_else(
+        || line.to_owned(),
+        |((before, _), (_, after))| format!("{before}?*{}", after.trim_start_matches('*')),
+    )
 }
 
 /// A pattern that matches only `text`.

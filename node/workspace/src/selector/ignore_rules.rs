@@ -103,7 +103,7 @@ impl PatternList {
             builder.build()
         };
         // Braces also stand for alternatives, as in a shell.
-        let readings = lines.into_iter().flat_map(|line| {
+        let readings = lines.iter().map(|it| normalize(it)).flat_map(|line| {
             let as_in_git = git_syntax::translate(&line);
             let has_alternatives = line != as_in_git
                 && line.contains('{')
@@ -111,7 +111,11 @@ impl PatternList {
                 && compile(local_path(anchor), std::slice::from_ref(&line)).is_ok();
             [Some(as_in_git), has_alternatives.then_some(line)]
         });
-        let lines = readings.flatten().collect();
+        // A line may also have the absolute path of a file below the anchor.
+        let prefix = format!("{}/", local_path(anchor).display());
+        let relative = lines.iter().filter_map(|it| it.strip_prefix(&prefix));
+        let anchored = relative.map(|it| git_syntax::translate(&normalize(&format!("/{it}"))));
+        let lines = readings.flatten().chain(anchored).collect();
         Ok(Self {
             exact: PatternMatcher::new(local_path(anchor), lines, compile)?,
             folded: None,
@@ -184,7 +188,8 @@ impl PatternMatcher {
         let matches_named =
             |patterns: &Gitignore| named.is_some_and(|it| !patterns.matched(it, true).is_none());
         let verdict = judge(&self.combined)?;
-        if !matches_named(&self.combined) {
+        // After `*` and `!*/`, naming a directory overrides nothing.
+        if !named.is_some_and(|it| self.combined.matched(it, true).is_ignore()) {
             return Some(verdict);
         }
         let separate = self.separate.get_or_init(|| {
@@ -210,19 +215,16 @@ impl IgnoreRules {
             origin: "the `exclude` option".to_owned(),
             source: source.into(),
         };
-        let mut exclude_lines = Vec::new();
-        for pattern in excludes {
-            let anchored = pattern.strip_prefix('.').filter(|it| it.starts_with('/'));
-            let pattern = anchored.unwrap_or(pattern);
-            exclude_lines.push(pattern.to_owned());
-        }
-        let paths = excludes
-            .iter()
-            .flat_map(|it| as_absolute_pattern(it, working_directory));
+        let paths = excludes.iter().flat_map(|pattern| {
+            let leaving = pattern
+                .strip_prefix("./")
+                .filter(|it| it.starts_with("../"));
+            as_absolute_pattern(leaving.unwrap_or(pattern), working_directory)
+        });
         Ok(Self {
             excluded_paths: PatternList::new(&WorkspacePath::root(), paths.collect())
                 .map_err(invalid)?,
-            excludes: PatternList::new(working_directory, exclude_lines).map_err(invalid)?,
+            excludes: PatternList::new(working_directory, excludes.to_vec()).map_err(invalid)?,
             working_directory: working_directory.clone(),
             files: HashMap::new(),
             prefixes: HashMap::new(),
@@ -401,6 +403,21 @@ pub fn original_name(name: &[u8]) -> Option<&[u8]> {
         infixes.any(|it| name[*index..].starts_with(it.as_bytes()))
     };
     (1..name.len()).find(starts_suffix).map(|len| &name[..len])
+}
+
+/// Removes the empty and `.` components of a path such as `./a//b`, with which git would match nothing.
+fn normalize(line: &str) -> String {
+    if line.starts_with(['#', '!']) || !line.contains('/') {
+        return line.to_owned();
+    }
+    let names = Vec::from_iter(line.split('/').filter(|it| !matches!(*it, "" | ".")));
+    if names.is_empty() {
+        return line.to_owned();
+    }
+    let is_anchored = line.starts_with('/') || line.starts_with("./") || line.ends_with("/.");
+    let is_directory = line.ends_with('/') || line.ends_with("/.");
+    let slash = |is_present| if is_present { "/" } else { "" };
+    [slash(is_anchored), &names.join("/"), slash(is_directory)].concat()
 }
 
 /// The pattern for the real location of an absolute path, or of one that starts with `..` or `~`.
