@@ -3947,6 +3947,92 @@ class TestLaterRuns:
         )
 
 
+class TestUnnamedFiles:
+    """What an ordinary command leaves on the user's machine."""
+
+    def sent(self, machine, words, directory="."):
+        run = machine.succeed(f"cd {directory}; swarm run --dry-run {words}")
+        return run.stdout + run.stderr
+
+    @pytest.mark.parametrize(
+        "line", ["cp {} ../docs/copy-$RANDOM", "cat {} - < ../docs/$(date +%F)"]
+    )
+    def test_directory_of_a_computed_name_is_not_sent(self, machine, line):
+        machine.write({"a": "1", "../docs/tax": "private"})
+
+        assert "docs/tax" not in self.sent(machine, f"'{line}' ::: a")
+        assert "docs/tax" in self.sent(machine, "'cp {} ../docs' ::: a")
+
+    def test_computed_name_outside_the_project_is_written(self, machine):
+        machine.write({"a": "1", "../docs/tax": "private"})
+
+        machine.succeed("swarm run 'cp {} ../docs/copy-$((1 + 1))' ::: a")
+        assert machine.read("../docs/copy-2") == "1"
+
+    @pytest.mark.parametrize("name", ["prod.tfstate", ".private/notes"])
+    def test_rules_of_the_project_hold_in_a_directory_around_it(self, machine, name):
+        machine.write({".gitignore": "*.tfstate\n", name: "private\n"})
+        machine.write({"src/step": f"cat ../{name}", "lib.h": "1"})
+
+        sent = self.sent(machine, "--once echo -I..", "src")
+        assert "lib.h" in sent and name not in sent
+        run = machine.run("cd src; swarm run --once 'sh -s .. < step'")
+        assert_failed(run, f"--include {HOME}/project/{name}")
+
+    @pytest.mark.parametrize("pattern", ["data/patients.csv", "*.csv"])
+    @pytest.mark.parametrize("named", ["data", "../disk"])
+    def test_pattern_applies_through_a_link(self, machine, pattern, named):
+        machine.write({"../disk/patients.csv": "private", "../disk/notes": "1"})
+        machine.write({".swarmignore": pattern})
+        machine.succeed("ln -s ../disk data")
+
+        run = machine.run(f"swarm run grep -rh . ::: {named}/")
+        assert_failed(run, "excluded")
+        assert "private" not in run.stdout
+
+    @pytest.mark.parametrize("pattern", ["./sub/pw", f"{HOME}/project/sub"])
+    def test_ignore_file_may_have_a_path(self, machine, pattern):
+        machine.write({".swarmignore": pattern, "sub/pw": "1", "step": "cat sub/pw"})
+
+        assert_failed(machine.run("swarm run --once 'sh < step'"), "excluded")
+
+    def test_allow_list_applies_in_a_named_directory(self, machine):
+        machine.write({".swarmignore": "*\n!*/\n!*.py\n"})
+        machine.write({"src/a.py": "1", "src/passwords": "private"})
+
+        assert_failed(machine.run("swarm run grep -r . ::: src"), "excluded")
+        machine.succeed("swarm run 'grep -r --include=*.py 1 {}' ::: src")
+
+    @pytest.mark.parametrize(
+        "pattern", ["sub//pw", ".//sub/pw", "sub/./pw", "sub/.", "./../project/sub"]
+    )
+    def test_pattern_may_be_spelled_like_any_path(self, machine, pattern):
+        machine.write({"sub/pw": "private", "step": "cat sub/pw"})
+
+        run = machine.run(f"swarm run --exclude {pattern} --once 'sh < step'")
+        assert_failed(run, "excluded")
+
+    @pytest.mark.parametrize(
+        "pattern, name",
+        [(b"G\xe4b", b"G\xe4b"), (b"***/qq", b"d/e/qq"), (b"[z-a]x", b"zx")],
+    )
+    def test_unusual_pattern_of_git_applies(self, machine, pattern, name):
+        machine.write({"d/e/other": "1", ".gitignore": ""})
+        machine.path(".gitignore").write_bytes(pattern)
+        machine.path(os.fsdecode(name)).write_text("x" * 123_456)
+
+        sent = self.sent(machine, "--once true")
+        assert "d/e/other" in sent and "123" not in sent
+
+    def test_job_that_repeats_another_is_delivered_only_from_its_project(self, machine):
+        machine.write({"a": "1", "../other/b": "1"})
+        machine.run("swarm run 'rm {}; false' ::: a")
+        machine.succeed("swarm retry @last --failed")
+
+        assert_failed(machine.run("cd ../other; swarm attach @last"), "repeats")
+        assert "repeats" not in machine.run("swarm attach @last").stderr
+
+
 class TestPlantedJournals:
     """The next query applies a rollback journal, whoever has written it."""
 
