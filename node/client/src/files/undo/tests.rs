@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{EntryKind, FileChangeKind, FileContent, is_trash_name};
+use swarm_workspace::selector::RECOVERY_PATTERNS;
 
 use super::*;
 use crate::files::apply::{ApplyOptions, ChangeApplier, Destination};
@@ -1679,7 +1680,7 @@ fn moved_original_whose_path_is_occupied_does_not_stay_in_the_trash() {
         run.files(),
         [
             "log=edited",
-            "log.swarm-original/.swarmignore=*\n",
+            &format!("log.swarm-original/.swarmignore={RECOVERY_PATTERNS}"),
             "log.swarm-original/log=old"
         ]
     );
