@@ -3963,6 +3963,28 @@ class TestUnnamedFiles:
         assert "docs/tax" not in self.sent(machine, f"'{line}' ::: a")
         assert "docs/tax" in self.sent(machine, "'cp {} ../docs' ::: a")
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "cp a secrets/copy-$RANDOM",
+            'grep "no secrets here" a',
+            "tar cf x --exclude=secrets a",
+        ],
+    )
+    def test_ignored_directory_is_not_sent_for_a_guess(self, machine, line):
+        machine.write({"a": "1", "secrets/db": "private", ".gitignore": "secrets/\n"})
+
+        assert "secrets/db" not in self.sent(machine, f"--once '{line}'")
+        assert "secrets/db" in self.sent(machine, "--once ls secrets")
+
+    @pytest.mark.parametrize("line", ["wc *", "p=*", "tool --input=pw --key=a.pem"])
+    def test_only_a_whole_word_overrides_a_rule(self, machine, line):
+        machine.write({"pw": "private", "a.pem": "private", ".swarmignore": "pw\n"})
+
+        sent = self.sent(machine, f"--ship never --once '{line}'")
+        assert "  pw (" not in sent and "  a.pem (" not in sent
+        assert "  pw (" in self.sent(machine, "--once wc pw")
+
     def test_computed_name_outside_the_project_is_written(self, machine):
         machine.write({"a": "1", "../docs/tax": "private"})
 

@@ -44,8 +44,25 @@ impl WorkspacePlanner<'_> {
             || self.classify(resolved)? != NamedPath::Ordinary)
     }
 
-    /// Whether a path is excluded, or is one of the user's directories outside the project. A part of a
-    /// word does not send those, since the word may be the name of a file that is gone.
+    /// Whether a path is an existing credential or excluded, and a task would not use it in place.
+    pub(super) fn is_withheld_unless_named(
+        &mut self,
+        resolved: &ResolvedPath,
+    ) -> Result<bool, CaptureError> {
+        let path = &resolved.path;
+        if resolved.file.is_none()
+            || path.mount_point().is_none()
+            || self.offered_share_of(path).is_some()
+            || self.virtual_environment_of(path).is_some()
+        {
+            return Ok(false);
+        }
+        Ok(self.selector.is_within_credential(path)
+            || self.selector.is_excluded(path, resolved.is_directory())?)
+    }
+
+    /// Whether a path is excluded, or is a hidden or ignored directory, or one outside the project. A part
+    /// of a word does not send those, since it may be any text.
     pub(super) fn needs_whole_word(
         &mut self,
         resolved: &ResolvedPath,
@@ -58,8 +75,10 @@ impl WorkspacePlanner<'_> {
         {
             return Ok(false);
         }
-        Ok((is_directory && !self.selector.is_in_project(path))
-            || self.selector.is_excluded(path, is_directory)?)
+        let is_private_directory = is_directory
+            && (!self.selector.is_in_project(path)
+                || self.selector.is_within_ignored_directory(path));
+        Ok(is_private_directory || self.selector.is_excluded(path, is_directory)?)
     }
 
     /// Fails if an item is or lies in a credential outside the working directory that is not included.
@@ -154,6 +173,17 @@ pub(super) fn option_value(word: &[u8]) -> Option<&[u8]> {
         }
         _ => None,
     }
+}
+
+/// Whether a word such as `--exclude-dir=PATH` names a path so that a program leaves it alone.
+pub(super) fn is_exclusion_option(word: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 5] = [b"--exclude", b"--ignore", b"--omit", b"--prune", b"--skip"];
+    let name = word.split(|byte| *byte == b'=').next().unwrap_or(word);
+    // `--exclude-from` and `--ignore-file` name a list that the program reads.
+    let names_list = [&b"-from"[..], b"-file", b"-path"]
+        .iter()
+        .any(|it| name.ends_with(it));
+    PREFIXES.iter().any(|it| name.starts_with(it)) && !names_list
 }
 
 /// The parts of a word that may be paths: list elements, tokens and string literals.

@@ -10,7 +10,7 @@ use swarm_protocol::workspace::{WorkspacePath, is_cache_name};
 
 use super::CaptureError;
 use super::file_system::{DirectoryKind, ResolvedPath, is_kernel_path, names_with_prefix};
-use super::guesses::{guesses_in, option_value, path_tokens};
+use super::guesses::{guesses_in, is_exclusion_option, option_value, path_tokens};
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
 use super::scripts::ScriptKind;
 use super::shell::{SUBSTITUTED_DESCRIPTOR_MIN, ShellPattern, ShellWord, UNKNOWN, WordRole};
@@ -103,7 +103,7 @@ impl WorkspacePlanner<'_> {
                 )?;
             }
             for path in matches {
-                self.add_path(base, &path, role, uses)?;
+                self.add_match(base, &path, role, uses)?;
             }
         }
         // A cloned repository may have a link with the name of an option.
@@ -129,6 +129,11 @@ impl WorkspacePlanner<'_> {
             && guesses_in(&text).next().is_some();
         if has_guesses && !self.may_be_file_name(&join_after_cd(base, &text)) {
             if let Some(value) = option_value(&text).filter(is_guess) {
+                let role = if is_exclusion_option(&text) {
+                    WordRole::Text
+                } else {
+                    role
+                };
                 self.add_guess(base, value, role, uses)?;
             }
             for token in path_tokens(&text).filter(is_guess) {
@@ -424,7 +429,7 @@ impl WorkspacePlanner<'_> {
     }
 
     /// Adds what `text` has been resolved to. The user has not named the directory of a file whose
-    /// name is computed, so outside the project that is only listed.
+    /// name is computed, so that is only listed.
     fn add_known_part(
         &mut self,
         resolved: &ResolvedPath,
@@ -433,8 +438,7 @@ impl WorkspacePlanner<'_> {
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         let path = &resolved.path;
-        if !text.contains(&UNKNOWN) || !resolved.is_directory() || self.selector.is_in_project(path)
-        {
+        if !text.contains(&UNKNOWN) || !resolved.is_directory() {
             return self.add_resolved(resolved, role, uses);
         }
         if role != WordRole::Input {
@@ -448,6 +452,23 @@ impl WorkspacePlanner<'_> {
         Ok(())
     }
 
+    /// Adds what a glob matches. It overrides no rule, since the shell may expand it elsewhere or not at all.
+    fn add_match(
+        &mut self,
+        base: &[u8],
+        text: &[u8],
+        role: WordRole,
+        uses: &mut PathUses,
+    ) -> Result<(), CaptureError> {
+        if let Some(resolved) = self.resolve_after_cd(base, text)
+            && self.is_withheld_unless_named(&resolved)?
+        {
+            uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
+            return Ok(());
+        }
+        self.add_path(base, text, role, uses)
+    }
+
     /// Adds text that may or may not be meant as a path. What is withheld becomes a placeholder.
     fn add_guess(
         &mut self,
@@ -459,7 +480,10 @@ impl WorkspacePlanner<'_> {
         let Some((resolved, role)) = self.resolve_known_part(base, text, role) else {
             return Ok(());
         };
-        let is_too_uncertain = role == WordRole::Text && self.needs_whole_word(&resolved)?;
+        let is_too_uncertain = match role {
+            WordRole::Text => self.needs_whole_word(&resolved)?,
+            _ => self.is_withheld_unless_named(&resolved)?,
+        };
         if !is_too_uncertain && !self.needs_own_name(&resolved)? {
             return self.add_known_part(&resolved, text, role, uses);
         }

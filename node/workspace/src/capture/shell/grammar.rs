@@ -117,7 +117,9 @@ impl LineScanner<'_> {
             _ if list.in_case_pattern => list.in_case_pattern = source != "esac",
             _ if list.in_condition => {
                 list.in_condition = source != "]]";
-                self.record_all(values.0, WordRole::Input);
+                // Here a wildcard is a pattern for strings.
+                let operands = values.0.into_iter().filter(|it| !it.is_glob());
+                self.record_all(operands.collect(), WordRole::Input);
             }
             _ if is_descriptor => {}
             [] if is_listed(&source, RESERVED_WORDS) => {}
