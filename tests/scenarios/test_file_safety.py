@@ -3985,6 +3985,15 @@ class TestUnnamedFiles:
         assert "  pw (" not in sent and "  a.pem (" not in sent
         assert "  pw (" in self.sent(machine, "--once wc pw")
 
+    @pytest.mark.parametrize(
+        "line", ["[[ a == ../docs/* ]]", "wc ../docs/[[:digit:]]*", "wc ../docs/[ä1]*"]
+    )
+    def test_pattern_sends_nothing_that_bash_does_not_match(self, machine, line):
+        machine.write({"../docs/tax": "private", "../docs/1": "1"})
+
+        sent = self.sent(machine, f"--once '{line}'")
+        assert "docs/tax" not in sent and ("docs/1" in sent) == line.startswith("wc")
+
     def test_computed_name_outside_the_project_is_written(self, machine):
         machine.write({"a": "1", "../docs/tax": "private"})
 

@@ -59,7 +59,7 @@ impl ShellPattern {
     }
 
     /// Whether the glob matches all of `text`. Bracket expressions with classes or non-ASCII
-    /// characters match any character, since their meaning depends on the locale.
+    /// characters match any non-ASCII character, since that depends on the locale.
     pub(in crate::capture) fn matches(&self, mut text: &[u8]) -> bool {
         let mut pattern = self.0.as_slice();
         let mut after_star = None;
@@ -257,13 +257,48 @@ fn split_bracket(pattern: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 fn bracket_contains(set: &[u8], byte: u8) -> bool {
-    if !set.is_ascii() || set.windows(2).any(|pair| pair == b"[:") {
+    if !byte.is_ascii() && (!set.is_ascii() || set.windows(2).any(|pair| pair == b"[:")) {
         return true;
     }
-    let (is_negated, set) = match set {
+    let (is_negated, mut set) = match set {
         [b'!' | b'^', rest @ ..] => (true, rest),
         _ => (false, set),
     };
-    let is_in_range = |it: &[u8]| it[1] == b'-' && (it[0]..=it[2]).contains(&byte);
-    (set.contains(&byte) || set.windows(3).any(is_in_range)) != is_negated
+    let mut is_member = false;
+    loop {
+        let (matches, rest) = match set {
+            [] => return is_member != is_negated,
+            [b'[', b':', rest @ ..]
+                if let Some(end) = rest.windows(2).position(|it| it == b":]") =>
+            {
+                (class_contains(&rest[..end], byte), &rest[end + 2..])
+            }
+            [b'\\', member, rest @ ..] => (*member == byte, rest),
+            [first, b'-', last, rest @ ..] => ((*first..=*last).contains(&byte), rest),
+            [member, rest @ ..] => (*member == byte, rest),
+        };
+        is_member |= matches;
+        set = rest;
+    }
+}
+
+/// Whether a class such as `digit` has an ASCII character.
+fn class_contains(name: &[u8], byte: u8) -> bool {
+    match name {
+        b"alnum" => byte.is_ascii_alphanumeric(),
+        b"alpha" => byte.is_ascii_alphabetic(),
+        b"ascii" => true,
+        b"blank" => matches!(byte, b' ' | b'\t'),
+        b"cntrl" => byte.is_ascii_control(),
+        b"digit" => byte.is_ascii_digit(),
+        b"graph" => byte.is_ascii_graphic(),
+        b"lower" => byte.is_ascii_lowercase(),
+        b"print" => !byte.is_ascii_control(),
+        b"punct" => byte.is_ascii_punctuation(),
+        b"space" => byte.is_ascii_whitespace() || byte == 0x0b,
+        b"upper" => byte.is_ascii_uppercase(),
+        b"word" => byte.is_ascii_alphanumeric() || byte == b'_',
+        b"xdigit" => byte.is_ascii_hexdigit(),
+        _ => false,
+    }
 }
