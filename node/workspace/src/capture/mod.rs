@@ -54,6 +54,7 @@ use swarm_protocol::workspace::{
 
 pub use self::blob::{CapturedBlob, CapturedBlobSource};
 pub use self::downloads::{DownloadPlacementError, DownloadedFile, is_download_directory};
+pub(crate) use self::environment::account_home;
 pub use self::environment::{
     CapturedEnvironment, EnvironmentError, EnvironmentRequest, WithheldReason,
     is_credential_variable,

@@ -30,6 +30,7 @@ use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 
@@ -1222,7 +1223,12 @@ pub fn is_public_system_path(path: &WorkspacePath) -> bool {
 }
 
 fn can_be_project(directory: &WorkspacePath, home: Option<&WorkspacePath>) -> bool {
-    let contains_home = home.is_some_and(|it| it.starts_with(directory));
+    // Programs and containers often run with another `HOME`.
+    static ACCOUNT_HOME: LazyLock<Option<WorkspacePath>> =
+        LazyLock::new(|| real_path(&crate::capture::account_home()?));
+
+    let mut homes = home.into_iter().chain(home.and(ACCOUNT_HOME.as_ref()));
+    let contains_home = homes.any(|it| it.starts_with(directory));
     !contains_home && !directory.is_root() && !is_temporary_directory(directory)
 }
 

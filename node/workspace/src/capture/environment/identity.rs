@@ -56,6 +56,12 @@ pub(super) fn current_user(variables: &TaskVariables) -> (WorkspaceUser, Option<
     (user, homes.find(|home| home.is_absolute()))
 }
 
+/// The home directory of the effective user's account, whatever `HOME` says.
+pub(crate) fn account_home() -> Option<PathBuf> {
+    let [home] = look_up(libc::getpwuid_r, geteuid().as_raw(), |user| [user.pw_dir]);
+    home.as_deref().map(OsStr::from_bytes).map(PathBuf::from)
+}
+
 /// This machine, without its name unless tasks are to have that.
 pub(super) fn current_host(sends_name: bool, warnings: &mut Vec<String>) -> WorkspaceHost {
     let system = rustix::system::uname();
