@@ -3994,6 +3994,18 @@ class TestUnnamedFiles:
         sent = self.sent(machine, f"--once '{line}'")
         assert "docs/tax" not in sent and ("docs/1" in sent) == line.startswith("wc")
 
+    @pytest.mark.parametrize(
+        "pattern", ["*.db", "sub//app.db", f"{HOME}/project/d/sub"]
+    )
+    def test_exclusions_of_an_input_cover_journals(self, machine, pattern):
+        job = 'name = "j"\n[task.t]\ncommand = ["true"]\n'
+        job += f'inputs.d = {{ dir = "d", exclude = ["{pattern}"] }}\n'
+        machine.write({"job.toml": job, "d/other": "1"})
+        machine.write({"d/sub/app.db": "2", "d/sub/app.db-wal": "3"})
+
+        listing = machine.succeed("swarm plan job.toml").stdout
+        assert "d/other" in listing and "app.db" not in listing
+
     def test_computed_name_outside_the_project_is_written(self, machine):
         machine.write({"a": "1", "../docs/tax": "private"})
 

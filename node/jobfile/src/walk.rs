@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 
 use glob::{MatchOptions, Pattern, PatternError};
 use swarm_api::format_error_chain;
+use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, IgnorePatternError, WithheldFileReason, original_name,
+    FileSelector, IgnorePatternError, WithheldFileReason, origin_of_content,
 };
 use walkdir::WalkDir;
 
@@ -122,8 +123,14 @@ impl ExcludePatterns {
         value: &TomlValue<'_>,
     ) -> Result<ExcludePattern, JobFileErrorWithSpan> {
         let source = &*value.text();
-        let path = strip_leading_separators(source.trim_end_matches('/'));
-        let pattern = Pattern::new(&to_nfc(path));
+        if source.contains('{') && source.contains(',') {
+            return Err(value.error(format!(
+                "`{source}` has alternatives in braces; list each as a pattern of its own"
+            )));
+        }
+        let names = source.split('/').filter(|it| !matches!(*it, "" | "."));
+        let path = Vec::from_iter(names).join("/");
+        let pattern = Pattern::new(&to_nfc(&path));
         let pattern = pattern
             .map_err(|error| value.error(format!("invalid glob `{source}`: {}", error.msg)))?;
         if path.is_empty() {
@@ -143,11 +150,12 @@ impl ExcludePatterns {
         let (Ok(root), Ok(location)) = (root.canonicalize(), path.canonicalize()) else {
             return false;
         };
-        let relative = location.strip_prefix(root).into_iter();
+        let relative = location.strip_prefix(&root).into_iter();
         relative
             .flat_map(Path::ancestors)
             .filter(|it| it.file_name().is_some())
-            .any(|it| self.matches(dir, &it.to_string_lossy()))
+            .map(Path::to_string_lossy)
+            .any(|it| self.matches(dir, &it) || self.matches(&root.to_string_lossy(), &it))
     }
 
     /// Returns whether a path relative to `dir` is excluded. `dir` is the directory as written in
@@ -156,10 +164,9 @@ impl ExcludePatterns {
         if self.0.is_empty() {
             return false;
         }
-        // A conflict copy is as private as its original.
-        let name_start = relative_path.rfind('/').map_or(0, |it| it + 1);
-        if let Some(original) = original_name(&relative_path.as_bytes()[name_start..])
-            && self.matches(dir, &relative_path[..name_start + original.len()])
+        if let Ok(path) = WorkspacePath::new(format!("/{relative_path}").into_bytes())
+            && let Some(origin) = origin_of_content(&path)
+            && self.matches(dir, &String::from_utf8_lossy(&origin.as_bytes()[1..]))
         {
             return true;
         }

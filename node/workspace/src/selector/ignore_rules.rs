@@ -397,7 +397,7 @@ pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
 }
 
 /// The name of the file whose conflict has left a copy with this `name`, or `None` for any other.
-pub fn original_name(name: &[u8]) -> Option<&[u8]> {
+fn original_name(name: &[u8]) -> Option<&[u8]> {
     let starts_suffix = |index: &usize| {
         let mut infixes = [CONFLICT_INFIX, APPENDED_INFIX].into_iter();
         infixes.any(|it| name[*index..].starts_with(it.as_bytes()))
@@ -446,6 +446,14 @@ fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Opti
         .matched(local_path(working_directory), true)
         .is_none();
     (!matches_project || !pattern.starts_with('/')).then_some(absolute)
+}
+
+/// The file whose content `path` may have, by its name: the original of a conflict copy, the source of
+/// bytecode, or the database of a journal.
+pub fn origin_of_content(path: &WorkspacePath) -> Option<WorkspacePath> {
+    original_of_copy(path)
+        .or_else(|| source_of_bytecode(path))
+        .or_else(|| database_of_journal(path))
 }
 
 /// The local database whose pages a file such as `app.db-wal` has.

@@ -43,7 +43,7 @@ pub use self::git_rules::PATTERN_FILES as GIT_PATTERN_FILES;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, JOURNAL_SUFFIXES,
     ORIGINAL_SUFFIX, RECOVERY_DIRECTORY_PREFIX, RECOVERY_PATTERNS, database_of_journal,
-    is_credential, is_deleted_file_name, original_name,
+    is_credential, is_deleted_file_name, origin_of_content,
 };
 use self::ignore_rules::{
     IgnoreRules, PatternSense, database_of_sidecar, is_credential_parent, original_of_copy,
