@@ -3994,6 +3994,15 @@ class TestUnnamedFiles:
         sent = self.sent(machine, f"--once '{line}'")
         assert "docs/tax" not in sent and ("docs/1" in sent) == line.startswith("wc")
 
+    @pytest.mark.parametrize("option", ["", "--exclude current/db.yml"])
+    def test_pattern_applies_through_a_link_within_the_project(self, machine, option):
+        machine.write({"v2/db.yml": "private", "v2/other": "1"})
+        machine.write({".swarmignore": "" if option else "current/db.yml\n"})
+        machine.succeed("ln -s v2 current")
+
+        sent = self.sent(machine, f"{option} --once true")
+        assert "v2/other" in sent and "  v2/db.yml" not in sent
+
     @pytest.mark.parametrize(
         "pattern", ["*.db", "sub//app.db", f"{HOME}/project/d/sub"]
     )

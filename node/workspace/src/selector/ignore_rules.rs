@@ -242,6 +242,17 @@ impl IgnoreRules {
         }
     }
 
+    /// The directories that the patterns of the working directory spell out on the way to what they exclude.
+    pub(super) fn directories_in_patterns(&self) -> Vec<WorkspacePath> {
+        let file = read_ignore_file(&self.working_directory).ok().flatten();
+        let lists = file.iter().chain([&self.excludes]);
+        let prefixes = lists
+            .flat_map(|it| &it.exact.lines)
+            .flat_map(|it| directory_prefixes(it));
+        let paths = prefixes.map(|it| [self.working_directory.as_bytes(), it.as_bytes()].concat());
+        paths.flat_map(WorkspacePath::new).collect()
+    }
+
     /// The ignore files that have been looked for, whether or not they exist.
     pub(super) fn examined_files(&self) -> impl Iterator<Item = WorkspacePath> {
         let directories = self.files.keys();

@@ -239,6 +239,7 @@ impl FileSelector {
     /// As for [`Self::new`].
     pub fn with_excludes(mut self, excludes: &[String]) -> Result<Self, IgnorePatternError> {
         self.ignore_rules = IgnoreRules::new(&self.working_directory, excludes)?;
+        self.link_aliases = LinkAliases::new(&self.working_directory);
         Ok(self)
     }
 
@@ -765,7 +766,7 @@ impl FileSelector {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<bool, IgnorePatternError> {
-        for link in self.link_aliases.links_above(path) {
+        for link in self.link_aliases.links_above(path, &self.ignore_rules) {
             let Some(alias) = link_aliases::through(path, &link) else {
                 continue;
             };
@@ -802,6 +803,7 @@ impl FileSelector {
             if !self
                 .excluding_directories(&ancestor, is_directory)?
                 .is_empty()
+                || self.has_excluded_alias(&ancestor, is_directory, None)?
             {
                 return Ok(true);
             }
