@@ -6,7 +6,7 @@
 
 use super::disk::{BLOBS_DIR, RECORDS_DIR};
 use super::lock::{DataDirLockHolder, LOCK_NAME};
-use crate::network::KEY_FILE;
+use crate::network::{KEY_FILE, NodeIdentity};
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -16,8 +16,11 @@ use std::path::{Path, PathBuf};
 const LEFT_DIR: &str = "left";
 /// The data directory's permissions: owner only.
 const MODE: u32 = 0o700;
-/// Files that only a data directory has. Before they exist, its lock file names a node.
+/// Files that every data directory has, though other programs use each name too. Before they exist, its
+/// lock file names a node.
 const MARKER_FILES: [&str; 2] = ["identity.key", "db/CURRENT"];
+/// A file of the store that no other program has.
+const COMMIT_MARKER: &str = "db/swarm.mark";
 /// The entry that a freshly created file system contains, which does not count as an unrelated
 /// file.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -89,7 +92,9 @@ pub fn check(dir: &Path) -> Result<(), InvalidDataDirError> {
 /// Returns the name of an unrelated file, unless the directory is already a data directory. Hidden
 /// files are ignored.
 fn find_unrelated_file(dir: &Path) -> Option<String> {
-    if MARKER_FILES.iter().any(|name| dir.join(name).exists())
+    if MARKER_FILES.iter().all(|name| dir.join(name).exists())
+        || dir.join(COMMIT_MARKER).exists()
+        || NodeIdentity::node_in(dir).is_some()
         || DataDirLockHolder::of(dir).is_some()
     {
         return None;
@@ -138,8 +143,14 @@ mod tests {
         assert!(
             matches!(check(dir.path()), Err(InvalidDataDirError::Occupied { name, .. }) if name == "thesis.tex")
         );
+        // Any LevelDB has this file.
+        fs::create_dir(dir.path().join("db")).unwrap();
+        write("db/CURRENT");
+        assert!(check(dir.path()).is_err());
         // Users may add their own files to an existing data directory.
         write("identity.key");
         assert!(check(dir.path()).is_ok());
+        fs::remove_file(dir.path().join("db/CURRENT")).unwrap();
+        assert!(check(dir.path()).is_err());
     }
 }
