@@ -4504,8 +4504,10 @@ class TestClientDirectories:
         assert_failed(machine.run("swarm run touch ::: .SWARM-TMP-a"), "swarm")
         assert not machine.path(".SWARM-TMP-a").exists()
 
-    def test_file_does_not_get_the_name_of_a_cached_layer(self, machine):
-        machine.write({"thesis": "text", "step": f"mv thesis {'0' * 64}-4.tar.zst"})
+    @pytest.mark.parametrize("directory", ["c/swarm/layers", "c/swarm/remote/records"])
+    def test_file_gets_no_name_that_another_cache_would_evict(self, machine, directory):
+        script = f"mkdir -p {directory}; mv thesis {directory}/{'0' * 64}"
+        machine.write({"thesis": "text", "step": script})
 
         assert_failed(machine.run("swarm run --once 'sh < step'"), "swarm keeps")
 

@@ -14,9 +14,7 @@ pub use self::infer::{
     InferredEnvironment, InvalidShipPolicy, NodePlatform, PortableFiles, RequestedProgram,
     ShipPolicy, infer_environment, preview_environment,
 };
-pub use self::pack::{
-    LayerContents, LayerEntry, LayerPackError, LayerPacker, PackProgress, is_cached_layer_name,
-};
+pub use self::pack::{LayerContents, LayerEntry, LayerPackError, LayerPacker, PackProgress};
 pub use self::prefix::{
     ExternalToolError, InstallationPrefix, PROGRAM_DIRECTORIES, PrefixContents, PrefixError,
     PrefixKind, PrefixOptions, UserShell, is_managed_version, is_shim, withhold_files,

@@ -34,6 +34,8 @@ const IN_USE_PERIOD: Duration = Duration::from_secs(6 * 60 * 60);
 const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// Eviction lists the whole cache, so a process repeats it only after adding this much.
 const EVICTION_INTERVAL_BYTES: u64 = 1 << 30;
+/// Starts the names in `partial`. No task can give a file such a name.
+const PARTIAL_PREFIX: &str = ".swarm-tmp-";
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 /// A downloaded file in the cache directory. It must not be modified.
@@ -136,7 +138,7 @@ impl DownloadCache {
                 .mode(0o700)
                 .create(self.directory.join(name))?;
         }
-        NamedTempFile::new_in(self.directory.join("partial"))
+        NamedTempFile::with_prefix_in(PARTIAL_PREFIX, self.directory.join("partial"))
     }
 
     fn blob_path(&self, digest: Sha256Digest) -> PathBuf {
@@ -256,9 +258,14 @@ impl BlobWriter<'_> {
     }
 }
 
+/// Lists the files that the cache has created. Any other may be the user's.
 fn list(directory: &Path) -> impl Iterator<Item = (PathBuf, Metadata)> + use<> {
+    let is_own =
+        |name: &str| name.starts_with(PARTIAL_PREFIX) || Sha256Digest::from_hex(name).is_some();
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
+    entries
+        .filter(move |entry| entry.file_name().to_str().is_some_and(is_own))
+        .filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
 }
 
 fn modified(metadata: &Metadata) -> (i64, i64) {

@@ -14,6 +14,28 @@ pub const TEMPORARY_DIRECTORY_PREFIX: &str = "swarm-tmp-";
 /// Name of the cache, under the user's XDG cache directory.
 const CACHE_DIRECTORY_NAME: &str = "swarm";
 
+/// Whether a file with this name is deleted in time if it is in the cache or the state directory. All
+/// others stay, since they may be the user's.
+pub fn is_expiring_name(name: &[u8]) -> bool {
+    const HASH_DIGITS_MIN: usize = 16;
+    let start = name.get(..HASH_DIGITS_MIN);
+    start.is_some_and(|it| {
+        it.iter()
+            .all(|it| it.is_ascii_hexdigit() || b"-.".contains(it))
+    })
+}
+
+/// Whether `path` is or lies in something that would expire, with some `XDG_CACHE_HOME` or `XDG_STATE_HOME`.
+pub fn may_expire(path: &Path, project: &Path) -> bool {
+    let is_client_directory =
+        |it: &Path| it.ends_with(CACHE_DIRECTORY_NAME) && !project.starts_with(it);
+    path.ancestors().any(|entry| {
+        entry.file_name().is_some_and(|it| is_expiring_name(it.as_encoded_bytes()))
+            // As in `swarm/layers/NAME` and `swarm/remote/blobs/NAME`.
+            && entry.ancestors().skip(2).take(2).any(is_client_directory)
+    })
+}
+
 /// Where the user's cache is, whether or not it exists.
 pub fn persistent_cache_path() -> Option<PathBuf> {
     let caches = etcetera::choose_base_strategy().ok()?.cache_dir();

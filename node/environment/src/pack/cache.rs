@@ -87,7 +87,8 @@ impl PackCache {
     /// files of killed processes. What cannot be deleted is left for the next call.
     pub(super) fn evict(&self, bytes_max: u64, now: SystemTime) {
         // A task may have moved one of the user's files here, but not under such a name.
-        let is_own = |name: &str| name.starts_with(STAGING_PREFIX) || is_cached_layer_name(name);
+        let is_own =
+            |name: &str| name.starts_with(STAGING_PREFIX) || parse_archive_name(name).is_some();
         let mut keys = Vec::new();
         let mut files = Vec::new();
         let entries = fs::read_dir(&self.directory).into_iter().flatten();
@@ -125,11 +126,6 @@ impl PackCache {
     fn key_path(&self, key: Hash) -> PathBuf {
         self.directory.join(format!("{}.key", key.to_hex()))
     }
-}
-
-/// Whether a cache would take a file with this name for one of its archives, and delete it in time.
-pub fn is_cached_layer_name(name: &str) -> bool {
-    parse_archive_name(name).is_some()
 }
 
 fn archive_name(blob: BlobRef) -> String {

@@ -23,7 +23,6 @@ use std::{fs, io, panic, thread};
 use swarm_protocol::BlobRef;
 
 use self::cache::PackCache;
-pub use self::cache::is_cached_layer_name;
 use self::stamp::LayerStamp;
 use crate::PackedLayer;
 

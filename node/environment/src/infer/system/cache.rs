@@ -14,6 +14,7 @@ use std::{env, fs};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::{BlobRef, Hash, codec};
+use swarm_workspace::state::is_expiring_name;
 
 use super::PackedSystem;
 use crate::LayerPacker;
@@ -62,6 +63,7 @@ impl ResultCache {
 
     fn remove_oldest(&self) -> io::Result<()> {
         let mut entries: Vec<_> = fs::read_dir(&self.directory)?.flatten().collect();
+        entries.retain(|it| is_expiring_name(it.file_name().as_bytes()));
         entries.sort_by_cached_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
         let mut oldest = entries.iter().rev().skip(ENTRIES_MAX);
         oldest.try_for_each(|entry| fs::remove_file(entry.path()))

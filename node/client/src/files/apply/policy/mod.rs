@@ -16,7 +16,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use swarm_environment::is_cached_layer_name;
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
     WorkspaceTask,
@@ -25,7 +24,7 @@ use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
     is_ignore_file, is_node_data_directory, is_reserved_name,
 };
-use swarm_workspace::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory_name};
+use swarm_workspace::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory_name, may_expire};
 
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::unsent_state::find_removal_by_unsent_state;
@@ -250,14 +249,17 @@ impl ResultPolicy<'_> {
     fn adds_to_cache(&self, accepted: &AcceptedChange<'_>) -> bool {
         let target = &accepted.target;
         let mut paths = self.context.cache_paths.iter();
-        // Another project may have its own cache.
-        let is_temporary = |name: &[u8]| {
-            name.starts_with(TEMPORARY_DIRECTORY_PREFIX.as_bytes())
-                || str::from_utf8(name).is_ok_and(is_cached_layer_name)
-        };
+        let is_temporary = |name: &[u8]| name.starts_with(TEMPORARY_DIRECTORY_PREFIX.as_bytes());
+        let project = as_std_path(&self.manifest.working_directory);
         match accepted.change.kind {
             FileChangeKind::Remove | FileChangeKind::Metadata | FileChangeKind::CreateDirectory => {
                 false
+            }
+            // Another project may have its own cache.
+            FileChangeKind::Link { .. } | FileChangeKind::MovedCache { .. }
+                if may_expire(as_std_path(target), project) =>
+            {
+                true
             }
             _ if target.components().any(is_temporary) => true,
             _ => paths.any(|it| it.starts_with(target) || target.starts_with(it)),
