@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import os
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -92,7 +93,9 @@ class Executor(local.Executor):
 
     def run_jobs(self, jobs: list[Any]) -> None:
         """Submit the ready jobs, and follow each of them in a thread."""
-        CACHE_TAG.write_text(CACHE_TAG_SIGNATURE)
+        # Whatever has that name may be a link to one of the user's files.
+        if not os.path.lexists(CACHE_TAG):
+            CACHE_TAG.write_text(CACHE_TAG_SIGNATURE)
         running = [RunningJob(SubmittedJobInfo(job)) for job in jobs]
         # Preparing a job removes its old outputs, so it precedes all submissions.
         prepared = list(filter(self._prepare, running))

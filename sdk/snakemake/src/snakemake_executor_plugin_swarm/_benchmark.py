@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from snakemake.benchmark import BenchmarkRecord, write_benchmark_records
@@ -34,4 +35,6 @@ def write_benchmark(job: Any, outcomes: list[Any]) -> None:
     """Write the job's benchmark file, with a row for each repetition."""
     records = [NodeBenchmarkRecord(job, outcome) for outcome in outcomes]
     is_extended = job.dag.workflow.output_settings.benchmark_extended
+    # A task may have left a link to one of the user's files there.
+    Path(job.benchmark).unlink(missing_ok=True)
     write_benchmark_records(records, str(job.benchmark), is_extended)
