@@ -20,6 +20,7 @@ from ._software import RuleSoftware, unsupported
 # Added to a rule's `mem_mb`, which is an estimate and does not cover shells or Snakemake.
 MEMORY_HEADROOM_MB = 500
 JOB_NAME_LENGTH_MAX = 63
+UNUSED_FILE_NAME = "swarm-unused"
 # What Snakemake removes from the environment of a `conda:` rule.
 CONDA_CONFLICTING_VARIABLES = ("PERL5LIB", "PERLLIB", "PYTHONPATH", "R_LIBS")
 
@@ -147,7 +148,9 @@ def command_line(jobs: list[Any], command: str, commands: RuleCommands) -> str:
     products = [str(path) for job in jobs for path in (*job.output, *job.log)]
     inputs = [str(path) for job in jobs for path in job.input if os.path.exists(path)]
     tmpdirs = {job.resources.tmpdir for job in jobs} - {NODE_TMPDIR}
-    paths = dict.fromkeys([*inputs, *products, *tmpdirs, *commands.paths])
+    # Naming such a directory itself would send the files that are already there.
+    new_files = [os.path.join(it, UNUSED_FILE_NAME) for it in tmpdirs]
+    paths = dict.fromkeys([*inputs, *products, *new_files, *commands.paths])
     settings = commands.executor.workflow.remote_execution_settings
     if settings.precommand:
         command = f"{settings.precommand} && {command}"
