@@ -180,6 +180,21 @@ def test_excluded_certificate_of_a_package_is_not_shipped(workstations, patterns
         assert "vpn.pem" in run.stderr and "excluded" in run.stderr
 
 
+@pytest.mark.full
+def test_namespace_package_is_shipped_without_its_other_files(workstations):
+    load = """import importlib.resources, os, swarm._wire
+def read(_):
+    shipped = os.listdir(os.path.join(swarm._wire.OWN_MODULES_DIRECTORY, "data"))
+    return shipped, importlib.resources.files("data").joinpath("table").read_text()
+"""
+    main = "import data.load, swarm; print(*swarm.map(data.load.read, [1]))"
+    files = {"data/load.py": load, "data/table": "1", "data/.token": SECRET}
+    with workstations.create() as workstation:
+        workstation.write(files | {"main.py": main})
+
+        assert workstation.succeed("python main.py").stdout == "(['load.py'], '1')\n"
+
+
 def test_previews_list_what_would_be_sent(workstations):
     job = 'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.a = { dir = "d" }\n'
     with workstations.create() as workstation:

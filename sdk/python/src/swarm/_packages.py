@@ -166,8 +166,15 @@ class Selector:
         self.selection.own_locations.setdefault(name, location)
         is_package = os.path.isdir(location)
         found: set[Node] = set()
-        has_data = not may_be_plain_directory(name, location)
-        for path, source in tree_files(location).items():
+        is_regular = not is_package or os.path.exists(f"{location}/__init__.py")
+        is_imported = not may_be_plain_directory(name, location)
+        tree = tree_files(location)
+        regular_packages = tuple(
+            it.removesuffix("__init__.py") for it in tree if it.endswith("/__init__.py")
+        )
+        for path, source in tree.items():
+            # Any directory is a namespace package. Calls find its other files in the workspace.
+            has_data = is_regular or (is_imported and path.startswith(regular_packages))
             if not (
                 has_data or path.endswith((".py", ".pyc")) or NATIVE_FILE.search(path)
             ):
