@@ -462,6 +462,9 @@ impl WorkspacePlanner<'_> {
     ) -> Result<(), CaptureError> {
         if let Some(resolved) = self.resolve_after_cd(base, text)
             && self.is_withheld_unless_named(&resolved)?
+            // These get an error that names the link.
+            && self.untrusted_link(&resolved).is_none()
+            && !matches!(self.classify(&resolved)?, NamedPath::Disguised { .. })
         {
             uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             return Ok(());
