@@ -5,7 +5,7 @@
 //! - A task has only the entries that differ from the manifest's.
 //! - Nothing inside a shared directory that is used in place is an entry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::path::{Path, PathBuf};
 
@@ -137,7 +137,7 @@ pub(super) fn hash_with_cache<'a>(
 ) -> Result<HashedFiles, CaptureError> {
     let mut sizes = BTreeMap::<PathBuf, u64>::new();
     let mut known = HashedFiles::new();
-    let mut stamps = Vec::new();
+    let mut stamps = HashMap::new();
     for path in sent {
         let (file, path) = (file_system.file(path), local_path(path));
         if let Some(hashed) = file.as_ref().and_then(|it| cache.get(path, it.stamp)) {
@@ -155,7 +155,11 @@ pub(super) fn hash_with_cache<'a>(
         files: sizes.len() as u64,
         bytes: sizes.values().copied().fold(0, u64::saturating_add),
     });
-    known.extend(hash_files(sizes.into_keys().collect(), on_progress)?);
+    known.extend(hash_files(
+        sizes.into_keys().collect(),
+        &stamps,
+        on_progress,
+    )?);
     for (path, stamp) in stamps {
         if let Some(Ok(hashed)) = known.get(path.as_os_str()) {
             cache.insert(path, stamp, hashed);

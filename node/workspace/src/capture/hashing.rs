@@ -2,7 +2,7 @@
 //!
 //! Invariant: a file's size, mode and time come from the open file whose bytes are hashed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::io::{self, Read};
@@ -17,6 +17,7 @@ use swarm_protocol::workspace::{EntryKind, FileContent, WorkspaceEntry};
 use swarm_protocol::{BlobRef, Hash};
 
 use super::file_system::entry_with_metadata;
+use super::stamps::FileStamp;
 use super::{CaptureError, CaptureProgress};
 
 /// How much of a file is read at once.
@@ -34,9 +35,11 @@ pub(super) struct HashedFile {
 /// keys are strings, which compare much faster than paths.
 pub(super) type HashedFiles = BTreeMap<OsString, io::Result<HashedFile>>;
 
-/// Hashes the files, and reports progress on the calling thread.
+/// Hashes the files, and reports progress on the calling thread. `judged` has the stamps of those
+/// that the selector has examined.
 pub(super) fn hash_files(
     paths: Vec<PathBuf>,
+    judged: &HashMap<&Path, FileStamp>,
     on_progress: &dyn Fn(CaptureProgress),
 ) -> Result<HashedFiles, CaptureError> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
@@ -47,7 +50,7 @@ pub(super) fn hash_files(
         let mut results = Vec::new();
         let mut unreported = 0;
         while let Some(path) = paths.get(next_index.fetch_add(1, Ordering::Relaxed)) {
-            let result = hash_file(path, &mut buffer, |bytes| {
+            let result = hash_file(path, judged.get(path.as_path()), &mut buffer, |bytes| {
                 unreported += bytes;
                 if unreported >= CHUNK_BYTES as u64 && progress_sender.send(unreported).is_ok() {
                     unreported = 0;
@@ -81,6 +84,7 @@ pub(super) fn hash_files(
 /// Hashes as many bytes as the file has when it is opened.
 fn hash_file(
     path: &Path,
+    judged: Option<&FileStamp>,
     buffer: &mut [u8],
     mut on_hashed: impl FnMut(u64),
 ) -> io::Result<HashedFile> {
@@ -93,6 +97,11 @@ fn hash_file(
     let metadata = file.metadata()?;
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
+    }
+    let is_replaced =
+        judged.is_some_and(|it| it.identity() != FileStamp::from(&metadata).identity());
+    if is_replaced && leads_through_link(path) {
+        return Err(io::Error::other("it has been replaced with a link"));
     }
     let len = metadata.len();
     let mut hasher = blake3::Hasher::new();
@@ -111,9 +120,38 @@ fn hash_file(
     })
 }
 
+/// Whether a path that was a real location no longer is, so that its file may be a private one.
+pub(super) fn leads_through_link(path: &Path) -> bool {
+    !path.canonicalize().is_ok_and(|it| it == path)
+}
+
 fn is_unavailable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn file_may_be_replaced_but_not_with_a_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let [path, former, private] = ["a", "former", "private"].map(|it| root.join(it));
+        fs::write(&former, "old").unwrap();
+        fs::write(&private, "private").unwrap();
+        let judged = FileStamp::from(&former.metadata().unwrap());
+        let hash = || hash_file(&path, Some(&judged), &mut [0; CHUNK_BYTES], |_| {});
+
+        fs::write(&path, "new").unwrap();
+        assert!(hash().is_ok());
+        fs::remove_file(&path).unwrap();
+        std::os::unix::fs::symlink(&private, &path).unwrap();
+        assert!(hash().is_err());
+    }
 }

@@ -23,6 +23,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::file_system::local_path;
+use super::hashing::leads_through_link;
 use super::{CapturedBlob, CapturedBlobSource};
 
 /// Maximum size of a packed file. Nodes remember that they have verified a larger blob.
@@ -79,7 +80,7 @@ impl PackSet {
             used_bytes += *len + INDEX_ENTRY_BYTES;
             if self.contains(hash) {
                 used.insert(hash);
-            } else if let Some((hash, bytes)) = read_member(path) {
+            } else if let Some((hash, bytes)) = read_member(path, hash) {
                 (*len, *content) = (bytes.len() as u64, FileContent::Sent(hash));
                 if used.insert(hash) && !self.contains(hash) {
                     pending.insert(hash, bytes);
@@ -203,8 +204,8 @@ impl PendingMembers {
     }
 }
 
-/// Returns `None` if the file has vanished or grown too large since it was hashed.
-fn read_member(path: &WorkspacePath) -> Option<(Hash, Vec<u8>)> {
+/// Returns `None` if the file has vanished, grown too large or become a link since it had the hash `former`.
+fn read_member(path: &WorkspacePath, former: Hash) -> Option<(Hash, Vec<u8>)> {
     // Opening must not block if the file has been replaced with a FIFO.
     let mut options = OpenOptions::new();
     let options = options.read(true).custom_flags(libc::O_NONBLOCK);
@@ -214,5 +215,7 @@ fn read_member(path: &WorkspacePath) -> Option<(Hash, Vec<u8>)> {
     file.take(MEMBER_BYTES_MAX + 1)
         .read_to_end(&mut bytes)
         .ok()?;
-    (bytes.len() as u64 <= MEMBER_BYTES_MAX).then(|| (Hash::of(&bytes), bytes))
+    let hash = Hash::of(&bytes);
+    let is_same_file = hash == former || !leads_through_link(local_path(path));
+    (is_same_file && bytes.len() as u64 <= MEMBER_BYTES_MAX).then_some((hash, bytes))
 }
