@@ -4048,6 +4048,14 @@ class TestUnnamedFiles:
 
         assert_failed(machine.run("swarm run --once 'sh < step'"), "excluded")
 
+    @pytest.mark.parametrize("script", ["mv p/d p/e", "rm p/d", "cat p/d/*"])
+    def test_task_does_not_get_around_a_link_in_a_pattern(self, machine, script):
+        machine.write({"../disk/pw": "private", "p/a": "1", ".swarmignore": "p/d/pw\n"})
+        machine.write({"step": script})
+        machine.succeed("ln -s ../../disk p/d")
+
+        assert_failed(machine.run("swarm run 'sh -s {} < step' ::: p/d"), "exclude")
+
     def test_allow_list_applies_in_a_named_directory(self, machine):
         machine.write({".swarmignore": "*\n!*/\n!*.py\n"})
         machine.write({"src/a.py": "1", "src/passwords": "private"})

@@ -114,6 +114,10 @@ pub(super) enum Refusal {
     )]
     LinkInPattern,
     #[error(
+        "it is a link through which a pattern excludes files, which later runs would then send"
+    )]
+    LeavesPattern,
+    #[error(
         "it is a link that forms a loop, leads to a directory around it, or has `..` after another name"
     )]
     AmbiguousLink,
@@ -227,7 +231,7 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::SuperJournal) => {
                 "have the task finish its transaction, or open the database once more"
             }
-            ProblemKind::Refused(Refusal::LinkInPattern) => {
+            ProblemKind::Refused(Refusal::LinkInPattern | Refusal::LeavesPattern) => {
                 "write the pattern for the link's target instead"
             }
             ProblemKind::Refused(Refusal::AmbiguousLink) => {

@@ -311,6 +311,26 @@ impl ResultPolicy<'_> {
         }
     }
 
+    /// Checks that a change at `local` does not take away a link on which a pattern relies.
+    pub(super) fn check_removed_link(
+        &mut self,
+        path: &WorkspacePath,
+        local: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let is_link = |it: &WorkspaceEntry| matches!(it.kind, EntryKind::Symlink(_));
+        if self.is_redirected
+            || !self.manifest.entry(self.task, path).is_some_and(is_link)
+            || !as_std_path(local).is_dir()
+            || path.parent().is_some_and(|it| self.is_removed(&it))
+        {
+            return Ok(());
+        }
+        match self.selector().map(|it| it.is_directory_in_pattern(path)) {
+            Some(Ok(false)) => Ok(()),
+            _ => Err(Refusal::LeavesPattern),
+        }
+    }
+
     /// Whether a link leads to a directory to which one of its own patterns does not apply,
     /// or for which an ignore file makes exceptions. One out of the project counts only if it replaces a directory.
     fn leaves_ignore_file(&mut self, path: &WorkspacePath, target: &WorkspacePath) -> bool {

@@ -333,6 +333,9 @@ impl ResultPolicy<'_> {
         if accepted.change.kind != FileChangeKind::Remove {
             self.check_installation_marker(local)?;
         }
+        if accepted.change.kind != FileChangeKind::Metadata {
+            self.check_removed_link(path, local)?;
+        }
         match &accepted.change.kind {
             FileChangeKind::Link { source } => {
                 if !self.is_renamed(source) {
