@@ -154,11 +154,11 @@ print(*swarm.map(lambda _: private.KEY, [1], include=sys.argv[1:]))
 @pytest.mark.full
 def test_patterns_may_come_from_an_iterator(workstations):
     main = """import pathlib, swarm
-def read(_): return open("pw" + str(".secret")).read()
+def read(_): return open("#pw" + str(".secret")).read()
 print(*swarm.map(read, [1], exclude=pathlib.Path().glob("*.secret")))
 """
     with workstations.create() as workstation:
-        workstation.write({"main.py": main, "pw.secret": SECRET})
+        workstation.write({"main.py": main, "#pw.secret": SECRET})
 
         run = workstation.run("python main.py")
         assert SECRET not in run.stdout and "excluded" in run.stderr

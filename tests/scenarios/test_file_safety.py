@@ -4056,6 +4056,13 @@ class TestUnnamedFiles:
 
         assert_failed(machine.run("swarm run 'sh -s {} < step' ::: p/d"), "exclude")
 
+    @pytest.mark.parametrize("directory", ["", "$PWD/"])
+    def test_brackets_may_be_part_of_an_excluded_name(self, machine, directory):
+        machine.write({"tax [2024]": "private", "other": "1"})
+
+        sent = self.sent(machine, f'--exclude "{directory}tax [2024]" --once true')
+        assert "  other" in sent and "  tax" not in sent
+
     def test_allow_list_applies_in_a_named_directory(self, machine):
         machine.write({".swarmignore": "*\n!*/\n!*.py\n"})
         machine.write({"src/a.py": "1", "src/passwords": "private"})

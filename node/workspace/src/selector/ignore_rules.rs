@@ -115,7 +115,12 @@ impl PatternList {
         let prefix = format!("{}/", local_path(anchor).display());
         let relative = lines.iter().filter_map(|it| it.strip_prefix(&prefix));
         let anchored = relative.map(|it| git_syntax::translate(&normalize(&format!("/{it}"))));
-        let lines = readings.flatten().chain(anchored).collect();
+        // And brackets may be part of a name.
+        let bracketed = lines
+            .iter()
+            .filter(|it| it.contains('[') && !it.starts_with('!') && !it.contains('\\'));
+        let literal = bracketed.map(|it| git_syntax::translate(&normalize(it).replace('[', "\\[")));
+        let lines = literal.chain(readings.flatten()).chain(anchored).collect();
         Ok(Self {
             exact: PatternMatcher::new(local_path(anchor), lines, compile)?,
             folded: None,

@@ -128,6 +128,15 @@ def as_strings(values: Any) -> tuple[str, ...]:
     return tuple(map(os.fspath, [values] if is_single else values))
 
 
+def as_patterns(values: Any) -> tuple[str, ...]:
+    """Like `as_strings`, but the name of a path is no comment or negation."""
+    is_single = isinstance(values, (str, os.PathLike))
+    return tuple(
+        it if isinstance(it, str) else re.sub(r"^[#!]", r"\\\g<0>", os.fspath(it))
+        for it in ([values] if is_single else values)
+    )
+
+
 def with_lists(options: Mapping[str, Any]) -> dict[str, Any]:
     """Replace iterators such as `Path().glob("*.key")`, which can be read only once."""
     return {

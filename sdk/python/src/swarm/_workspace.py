@@ -19,7 +19,7 @@ from typing import Any
 from . import _file_offsets, _wire
 from ._errors import Error, WorkspaceError, describe_remedy, print_message
 from ._node import Connection
-from ._options import JobOptions, as_strings
+from ._options import JobOptions, as_patterns, as_strings
 from ._paths import CallPaths
 
 # A job definition lists up to this many blobs itself. It may have 1 MiB.
@@ -151,7 +151,7 @@ def capture(
         },
         "tasks": [describe(paths - common) for paths in tasks],
         "include": encode_all(map(expand_home, as_strings(options.include))),
-        "exclude": as_strings(options.exclude),
+        "exclude": as_patterns(options.exclude),
         "without": encode_all(map(expand_home, as_strings(options.without))),
         "needs_key": needs_key,
         "shared_directories": as_strings(options.folders),
