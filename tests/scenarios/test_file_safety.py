@@ -4063,6 +4063,12 @@ class TestUnnamedFiles:
         sent = self.sent(machine, f'--exclude "{directory}tax [2024]" --once true')
         assert "  other" in sent and "  tax" not in sent
 
+    def test_negation_in_an_option_lifts_no_pattern_of_a_file(self, machine):
+        machine.write({".swarmignore": "pw.py\n", "pw.py": "private", "a.py": "1"})
+
+        sent = self.sent(machine, "--exclude '*' --exclude '!*.py' --once true")
+        assert "  a.py" in sent and "  pw.py" not in sent
+
     def test_allow_list_applies_in_a_named_directory(self, machine):
         machine.write({".swarmignore": "*\n!*/\n!*.py\n"})
         machine.write({"src/a.py": "1", "src/passwords": "private"})

@@ -291,10 +291,9 @@ impl IgnoreRules {
         if verdict(&mut self.excluded_paths, &self.working_directory)? == Some(true) {
             return Ok(vec![self.working_directory.clone()]);
         }
-        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory)? {
-            return Ok(Vec::from_iter(
-                is_ignored.then(|| self.working_directory.clone()),
-            ));
+        // As in a file, a negation applies only to the option's own patterns.
+        if verdict(&mut self.excludes, &self.working_directory)? == Some(true) {
+            return Ok(vec![self.working_directory.clone()]);
         }
         let mut directories = Vec::new();
         for directory in Vec::from_iter(path.ancestors().skip(1)).into_iter().rev() {
