@@ -4063,6 +4063,14 @@ class TestUnnamedFiles:
         sent = self.sent(machine, f'--exclude "{directory}tax [2024]" --once true')
         assert "  other" in sent and "  tax" not in sent
 
+    def test_pattern_above_the_project_applies_through_a_link(self, machine):
+        machine.write({"../disk/pw": "private", ".swarmignore": "data/pw\n"})
+        machine.write({"src/step": "cat $1/*"})
+        machine.succeed("ln -s ../disk data")
+
+        run = machine.run("cd src; swarm run 'sh -s {} < step' ::: ../data")
+        assert_failed(run, "excluded")
+
     def test_negation_in_an_option_lifts_no_pattern_of_a_file(self, machine):
         machine.write({".swarmignore": "pw.py\n", "pw.py": "private", "a.py": "1"})
 

@@ -247,15 +247,25 @@ impl IgnoreRules {
         }
     }
 
-    /// The directories that the patterns of the working directory spell out on the way to what they exclude.
+    /// The directories that the patterns of the working directory, and of those around it, spell out on the
+    /// way to what they exclude.
     pub(super) fn directories_in_patterns(&self) -> Vec<WorkspacePath> {
-        let file = read_ignore_file(&self.working_directory).ok().flatten();
-        let lists = file.iter().chain([&self.excludes]);
-        let prefixes = lists
-            .flat_map(|it| &it.exact.lines)
-            .flat_map(|it| directory_prefixes(it));
-        let paths = prefixes.map(|it| [self.working_directory.as_bytes(), it.as_bytes()].concat());
-        paths.flat_map(WorkspacePath::new).collect()
+        let spelled_by = |list: &PatternList, anchor: &WorkspacePath| {
+            let prefixes = list
+                .exact
+                .lines
+                .iter()
+                .flat_map(|it| directory_prefixes(it));
+            let paths = prefixes.map(|it| [anchor.as_bytes(), it.as_bytes()].concat());
+            Vec::from_iter(paths.flat_map(WorkspacePath::new))
+        };
+        let mut directories = spelled_by(&self.excludes, &self.working_directory);
+        for anchor in self.working_directory.ancestors() {
+            if let Ok(Some(file)) = read_ignore_file(&anchor) {
+                directories.extend(spelled_by(&file, &anchor));
+            }
+        }
+        directories
     }
 
     /// The ignore files that have been looked for, whether or not they exist.
