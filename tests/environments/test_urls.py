@@ -139,6 +139,7 @@ class TestUrls:
 
         run = machine.succeed(f"echo {s3},{web} | swarm run --fetch --colsep , cat")
         assert run.stdout == f"two\n{GENOME}", str(run)
+        assert "has changed" not in run.stderr
         assert list(machine.path(".").iterdir()) == []
 
     def test_list_of_urls_cannot_reach_private_files(self, machine):

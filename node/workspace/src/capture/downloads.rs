@@ -76,7 +76,7 @@ impl CapturedWorkspace {
                 mode: 0o666 & !self.manifest.umask,
                 modified: FileTime {
                     seconds: download.file.metadata().map_or(0, |it| it.mtime()),
-                    nanoseconds: 0,
+                    nanoseconds: DOWNLOAD_DIRECTORY.modified.nanoseconds,
                 },
             };
             for task_index in download.tasks {
@@ -137,4 +137,9 @@ impl CapturedWorkspace {
 /// Whether an entry is a directory that the user's machine is not expected to have.
 pub fn is_download_directory(entry: &WorkspaceEntry) -> bool {
     *entry == DOWNLOAD_DIRECTORY
+}
+
+/// Whether an entry is a downloaded file, which has no local original. The fraction of its time tells.
+pub const fn is_downloaded_file(entry: &WorkspaceEntry) -> bool {
+    entry.modified.nanoseconds == DOWNLOAD_DIRECTORY.modified.nanoseconds
 }

@@ -53,7 +53,9 @@ use swarm_protocol::workspace::{
 };
 
 pub use self::blob::{CapturedBlob, CapturedBlobSource};
-pub use self::downloads::{DownloadPlacementError, DownloadedFile, is_download_directory};
+pub use self::downloads::{
+    DownloadPlacementError, DownloadedFile, is_download_directory, is_downloaded_file,
+};
 pub(crate) use self::environment::account_home;
 pub use self::environment::{
     CapturedEnvironment, EnvironmentError, EnvironmentRequest, WithheldReason,

@@ -9,6 +9,7 @@ use swarm_protocol::workspace::{
     AccessKinds, EntryKind, FileChangeKind, FileContent, FileTime, UnsentMetadata, WorkspaceEntry,
     WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
 };
+use swarm_workspace::capture::is_downloaded_file;
 
 use super::ChangeApplier;
 use super::overwrite::has_own_attributes;
@@ -241,7 +242,7 @@ impl ChangeApplier {
         else {
             return None;
         };
-        if self.journal.claims().contains_key(path) {
+        if self.journal.claims().contains_key(path) || is_downloaded_file(entry) {
             return None;
         }
         let Some(status) = self.tree.status(path).ok()? else {
