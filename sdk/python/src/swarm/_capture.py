@@ -43,6 +43,9 @@ from ._pickle import (
 from ._script_variables import RemainingVariables, ScriptVariables, UnsentValue
 from ._workspace import InheritedState
 
+# Before Python 3.12, threads that make their first calls at once would race to fill this cache.
+sysconfig.get_config_vars()
+
 K = TypeVar("K")
 # The function, the positional arguments, and the items of the keyword arguments.
 CallBody = tuple[Any, tuple[Any, ...], tuple[tuple[str, Any], ...]]
