@@ -1229,7 +1229,7 @@ fn can_be_project(directory: &WorkspacePath, home: Option<&WorkspacePath>) -> bo
     static ACCOUNT_HOME: LazyLock<Option<WorkspacePath>> =
         LazyLock::new(|| real_path(&crate::capture::account_home()?));
 
-    let mut homes = home.into_iter().chain(home.and(ACCOUNT_HOME.as_ref()));
+    let mut homes = home.into_iter().chain(ACCOUNT_HOME.as_ref());
     let contains_home = homes.any(|it| it.starts_with(directory));
     !contains_home && !directory.is_root() && !is_temporary_directory(directory)
 }
