@@ -4015,6 +4015,13 @@ class TestUnnamedFiles:
         listing = machine.succeed("swarm plan job.toml").stdout
         assert "d/other" in listing and "app.db" not in listing
 
+    def test_temporary_directory_is_written_but_not_sent(self, machine):
+        machine.write({"../tmp/export": "private"})
+        words = "--once 'TMPDIR=~/tmp mktemp'"
+
+        assert "tmp/export" not in self.sent(machine, words)
+        machine.succeed(f"test -f $(swarm run {words})")
+
     def test_computed_name_outside_the_project_is_written(self, machine):
         machine.write({"a": "1", "../docs/tax": "private"})
 

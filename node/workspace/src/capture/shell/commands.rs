@@ -22,6 +22,8 @@ const BUILTINS: &str = ". : [ alias bg bind break builtin caller cd command comp
 /// Programs that run their first operand as a script, without their version numbers.
 const INTERPRETERS: &str = "awk bun deno gawk julia lua mawk node nodejs octave perl php pypy python \
     R Rscript ruby tclsh uv zsh";
+/// What is already in their directories is no input.
+const TEMPORARY_DIRECTORY_VARIABLES: &str = "TEMP TEMPDIR TMP TMPDIR";
 /// The tests of `find` for access and change times, hard links and owners.
 const UNPRESERVED_FIND_TESTS: &str = "-amin -anewer -atime -cmin -cnewer -ctime -gid -group -inum \
     -links -newerat -newerct -nogroup -nouser -samefile -uid -used -user";
@@ -91,6 +93,8 @@ impl LineScanner<'_> {
         if name == "PATH" {
             self.lookup_is_modified = true;
             values.iter().for_each(|it| self.record_search_path(it));
+        } else if is_listed(name, TEMPORARY_DIRECTORY_VARIABLES) {
+            self.record_all(values.clone(), WordRole::OutputDirectory);
         } else {
             self.record_all(values.clone(), WordRole::Argument);
         }
