@@ -195,6 +195,22 @@ def read(_):
         assert workstation.succeed("python main.py").stdout == "(['load.py'], '1')\n"
 
 
+@pytest.mark.full
+def test_import_names_no_directory_outside_the_project(workstations):
+    util = "import os\ndef read(_): return open(os.path.expanduser('~/Doc' + str('s/tax'))).read()"
+    main = """import sys, swarm
+sys.path.append("..")
+from Docs.code import util
+print(*swarm.map(util.read, [1]))
+"""
+    files = {"../Docs/code/util.py": util, "../Docs/tax": SECRET, "main.py": main}
+    with workstations.create() as workstation:
+        workstation.write(files)
+
+        run = workstation.run("python main.py")
+        assert SECRET not in run.stdout and "include=" in run.stderr
+
+
 def test_previews_list_what_would_be_sent(workstations):
     job = 'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.a = { dir = "d" }\n'
     with workstations.create() as workstation:

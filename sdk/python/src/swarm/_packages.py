@@ -166,8 +166,8 @@ class Selector:
         self.selection.own_locations.setdefault(name, location)
         is_package = os.path.isdir(location)
         found: set[Node] = set()
-        is_regular = not is_package or os.path.exists(f"{location}/__init__.py")
-        is_imported = not may_be_plain_directory(name, location)
+        is_regular = not is_namespace_package(location)
+        is_imported = name in sys.modules
         tree = tree_files(location)
         regular_packages = tuple(
             it.removesuffix("__init__.py") for it in tree if it.endswith("/__init__.py")
@@ -285,13 +285,23 @@ def references_between_modules(_module_count: int) -> dict[str, set[str]]:
     return references
 
 
-def may_be_plain_directory(name: str, location: str) -> bool:
-    """Return whether a module is a namespace package that this process has not imported.
+def is_namespace_package(location: str) -> bool:
+    """Return whether a module is a plain directory. An `import` may match any by chance."""
+    return not (os.path.isfile(location) or os.path.exists(f"{location}/__init__.py"))
 
-    Any directory is one, so an `import` that has not run may match it by chance.
-    """
-    is_regular = os.path.isfile(location) or os.path.exists(f"{location}/__init__.py")
-    return not is_regular and name not in sys.modules
+
+def regular_parts(name: str, location: str) -> list[str]:
+    """Return a module's location, or those of the imported modules in a namespace package."""
+    if not is_namespace_package(location):
+        return [location]
+    submodules = [it for it in list(sys.modules) if it.rpartition(".")[0] == name]
+    return [
+        part
+        for submodule in submodules
+        for inner in module_locations(submodule)
+        if inner.startswith(f"{location}/")
+        for part in regular_parts(submodule, inner)
+    ]
 
 
 def is_standard(name: str) -> bool:

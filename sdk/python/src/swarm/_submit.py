@@ -302,9 +302,9 @@ class JobSubmitter:
             common.add(self._script.paths)
         # Tracebacks open the user's modules, and these open the files beside them.
         sources = [
-            location
+            source
             for module, location in environment.module_files.items()
-            if not _packages.may_be_plain_directory(module, location)
+            for source in _packages.regular_parts(module, location)
         ]
         tasks = [paths_of(batch) | common for batch in batches]
         if self.dynamic:
