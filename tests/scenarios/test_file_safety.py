@@ -803,7 +803,8 @@ class TestUndo:
     def test_original_on_another_mount_lasts_as_long_as_its_run(self, machine):
         machine.write({"/srv/a": "1", "b": "2"})
         machine.succeed("swarm run --name first rm ::: /srv/a b")
-        machine.succeed("touch -d '8 days ago' /srv/.swarm-trash-*/*/last-use")
+        machine.succeed("touch -d '10 days ago' /srv/.swarm-trash-*/*/last-use")
+        machine.succeed("touch -d '2 days ago' ~/.local/state/swarm/trash/last-expiry")
 
         machine.succeed("swarm run touch ::: c && swarm undo first")
         assert machine.read("/srv/a") == "1"

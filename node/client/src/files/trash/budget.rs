@@ -75,7 +75,7 @@ impl Eviction {
 /// again. Returns the evictions, including those that a killed process has not reported. The run with
 /// the directory name `current_run` keeps its originals, as it would without an interruption.
 pub(in crate::files) fn enforce_limits(main_root: &Path, current_run: &str) -> Vec<Eviction> {
-    let _ = roots::empty(main_root, roots::TRASH_RETENTION, false);
+    roots::remove_expired(main_root);
     let mut evicted = unreported_evictions(main_root);
     for roots in roots_by_device(main_root).into_values() {
         let mut budget = TrashBudget::measure(main_root, roots, current_run);

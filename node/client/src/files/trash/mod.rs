@@ -18,6 +18,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_api::display::format_bytes;
@@ -179,9 +180,10 @@ impl RunTrash {
     /// Whether the log of a job's earlier deliveries is gone, or has expired and is about to be deleted.
     /// Each process that receives calls starts a log of its own, so it cannot tell.
     pub(super) fn lacks_earlier_log(&self) -> bool {
+        let expiry_age = roots::expiry_age(&self.main_root).unwrap_or(Duration::MAX);
         let is_live_log = |run: &RunDirectory| {
             run.path.ends_with(&self.name)
-                && run.last_use.elapsed().unwrap_or_default() < roots::TRASH_RETENTION
+                && run.last_use.elapsed().unwrap_or_default() < expiry_age
         };
         !self.is_for_process && !roots::list_runs(&self.main_root).iter().any(is_live_log)
     }

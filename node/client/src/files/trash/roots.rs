@@ -25,7 +25,11 @@ use super::log::LOG_NAME;
 use crate::files::tree::{FileTree, to_workspace_path};
 
 /// How long a run's files are kept after its last change.
-pub(super) const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// The minimum time between two checks for expired runs.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+/// An empty file in the main root whose time is that of the last such check.
+const LAST_EXPIRY_NAME: &str = "last-expiry";
 /// The trash holds at most the size of a file system divided by this.
 const FILE_SYSTEM_SHARE_DIVISOR: u64 = 10;
 /// The subdirectory of a run's directory for files whose content the swarm has too.
@@ -91,6 +95,29 @@ pub fn measure(main_root: &Path) -> Vec<TrashUsage> {
         }
     });
     usages.filter(|usage| usage.runs > 0).collect()
+}
+
+/// Deletes the runs that have reached the [`expiry_age`]. Failures are ignored, since a later run tries again.
+pub(super) fn remove_expired(main_root: &Path) {
+    if let Some(age) = expiry_age(main_root) {
+        let _ = empty(main_root, age, false);
+    }
+    if time_since_expiry(main_root).is_none_or(|it| it >= EXPIRY_INTERVAL) {
+        let marker = open_without_following(&main_root.join(LAST_EXPIRY_NAME), OVERWRITE);
+        let _ = marker.and_then(|it| it.set_times(both_times(SystemTime::now())));
+    }
+}
+
+/// The age at which a run is due for deletion now, if any is. It must have been expired at the previous
+/// check too, so that setting the clock, as on a machine without a battery, deletes nothing at once.
+pub(super) fn expiry_age(main_root: &Path) -> Option<Duration> {
+    let elapsed = time_since_expiry(main_root).filter(|it| *it >= EXPIRY_INTERVAL)?;
+    Some(TRASH_RETENTION.saturating_add(elapsed))
+}
+
+fn time_since_expiry(main_root: &Path) -> Option<Duration> {
+    let marker = fs::metadata(main_root.join(LAST_EXPIRY_NAME)).ok()?;
+    marker.modified().ok()?.elapsed().ok()
 }
 
 /// Deletes the files and undo logs of the runs that were last used at least `age` ago, or with

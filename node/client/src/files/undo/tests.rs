@@ -2549,18 +2549,23 @@ fn link_to_an_unlisted_spelling_is_refused() {
 }
 
 #[test]
-fn trash_expires_after_a_week() {
+fn trash_expires_after_a_week_but_not_when_the_clock_is_set() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
-    let age_by = |days: u64| {
-        let marker = roots::list_runs(&run.trash())[0].path.join("last-use");
-        let time = SystemTime::now() - Duration::from_secs(days * 24 * 60 * 60);
-        File::open(marker).unwrap().set_modified(time).unwrap();
+    let check_after = |days_since_use: u64, days_since_check: u64| {
+        let last_use = roots::list_runs(&run.trash())[0].path.join("last-use");
+        let last_check = run.trash().join("last-expiry");
+        for (marker, days) in [(last_use, days_since_use), (last_check, days_since_check)] {
+            let time = SystemTime::now() - Duration::from_secs(days * 24 * 60 * 60);
+            File::create(marker).unwrap().set_modified(time).unwrap();
+        }
         run.open();
     };
-    age_by(6);
+    check_after(6, 2);
+    check_after(9000, 9000);
+    run.open();
     assert_eq!(run.trashed_files(), ["a=1"]);
-    age_by(8);
+    check_after(10, 2);
     assert_eq!(trash::measure(&run.trash()), []);
 }
 
