@@ -22,6 +22,8 @@ use tempfile::TempPath;
 
 /// Precedes the hash in a cache file's trailer, and identifies the file format and version.
 const MAGIC: &[u8; 8] = b"swarmcw3";
+/// Ends the name of each file of the cache. The user may have put others in its directory.
+const FILE_SUFFIX: &str = ".cwasm";
 /// Size of a cache file's trailer: the magic number and a BLAKE3 hash.
 const TRAILER_BYTES: u64 = MAGIC.len() as u64 + 32;
 
@@ -87,7 +89,7 @@ impl CompiledCodeCache {
         if !self.blobs.disk_has_space(len) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
+        let mut file = tempfile::NamedTempFile::with_suffix_in(FILE_SUFFIX, &self.dir)?;
         let hash = keyed_hasher(key)
             .update_reader(File::open(code)?)?
             .finalize();
@@ -121,6 +123,7 @@ impl CompiledCodeCache {
 
     fn files(&self) -> io::Result<Vec<(SystemTime, u64, PathBuf)>> {
         let entries = fs::read_dir(&self.dir)?.flatten();
+        let entries = entries.filter(|it| it.file_name().to_string_lossy().ends_with(FILE_SUFFIX));
         let described = entries.filter_map(|entry| {
             let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;
             Some((metadata.modified().ok()?, metadata.len(), entry.path()))
@@ -129,7 +132,7 @@ impl CompiledCodeCache {
     }
 
     fn path(&self, key: Hash) -> PathBuf {
-        self.dir.join(format!("{}.cwasm", key.to_hex()))
+        self.dir.join(format!("{}{FILE_SUFFIX}", key.to_hex()))
     }
 }
 
@@ -194,7 +197,10 @@ mod tests {
         );
         // Reopening with a limit one byte below the total size evicts only the least recently used
         // entry.
+        let notes = dir.path().join("cache/notes");
+        fs::write(&notes, [0; 1000]).unwrap();
         let less = cache(dir.path(), 3 * (4 + TRAILER_BYTES) - 1, &[]);
+        assert!(notes.exists());
         assert_eq!(
             names().map(|key| less.find(key, dir.path()).is_some()),
             [true, false, true]

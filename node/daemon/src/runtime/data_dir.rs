@@ -4,8 +4,8 @@
 //! files, because it deletes files under `scratch/`, `cache/` and `layers/`, and makes the
 //! directory private.
 
-use super::disk::{BLOBS_DIR, RECORDS_DIR};
-use super::lock::{DataDirLockHolder, LOCK_NAME};
+use super::disk::{BLOBS_DIR, LAYERS_DIR, RECORDS_DIR};
+use super::lock::{LOCK_NAME, has_signed_lock};
 use crate::network::{KEY_FILE, NodeIdentity};
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -21,6 +21,12 @@ const MODE: u32 = 0o700;
 const MARKER_FILES: [&str; 2] = ["identity.key", "db/CURRENT"];
 /// A file of the store that no other program has.
 const COMMIT_MARKER: &str = "db/swarm.mark";
+/// The subdirectories in which a node deletes what it does not know, each with an entry that it creates there.
+const SUBDIRECTORY_MARKERS: [(&str, &str); 3] = [
+    (RECORDS_DIR, "swarm.mark"),
+    (BLOBS_DIR, "damaged"),
+    (LAYERS_DIR, "unpacked-v2"),
+];
 /// The entry that a freshly created file system contains, which does not count as an unrelated
 /// file.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -95,22 +101,33 @@ fn find_unrelated_file(dir: &Path) -> Option<String> {
     if MARKER_FILES.iter().all(|name| dir.join(name).exists())
         || dir.join(COMMIT_MARKER).exists()
         || NodeIdentity::node_in(dir).is_some()
-        || DataDirLockHolder::of(dir).is_some()
+        || has_signed_lock(dir)
     {
-        return None;
+        return find_unrelated_file_behind_link(dir);
     }
     // A node may have been killed before it could record itself.
     let has_new_lock = dir
         .join(LOCK_NAME)
         .metadata()
         .is_ok_and(|it| it.is_file() && it.len() == 0);
-    let mut names = fs::read_dir(dir)
-        .ok()?
-        .flatten()
-        .map(|entry| entry.file_name().to_string_lossy().into_owned());
-    names.find(|name| {
-        !name.starts_with('.') && name != LOST_AND_FOUND && !(has_new_lock && name == LOCK_NAME)
+    visible_names(dir).find(|name| !(has_new_lock && name == LOCK_NAME))
+}
+
+/// Returns the relative path of a file in a directory that the user has linked in place of one of the
+/// node's, unless the node has used it before.
+fn find_unrelated_file_behind_link(dir: &Path) -> Option<String> {
+    SUBDIRECTORY_MARKERS.iter().find_map(|(name, marker)| {
+        let link =
+            Some(dir.join(name)).filter(|it| it.is_symlink() && !it.join(marker).exists())?;
+        Some(format!("{name}/{}", visible_names(&link).next()?))
     })
+}
+
+fn visible_names(dir: &Path) -> impl Iterator<Item = String> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .filter(|name| !name.starts_with('.') && name != LOST_AND_FOUND)
 }
 
 /// Archives the node's records, blobs and identity key, so that the next start creates a new node.
@@ -152,5 +169,23 @@ mod tests {
         assert!(check(dir.path()).is_ok());
         fs::remove_file(dir.path().join("db/CURRENT")).unwrap();
         assert!(check(dir.path()).is_err());
+        fs::write(dir.path().join(LOCK_NAME), "4711 laptop\n").unwrap();
+        assert!(check(dir.path()).is_err());
+    }
+
+    #[test]
+    fn subdirectory_may_be_linked_only_to_an_empty_or_its_own_directory() {
+        let [dir, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        drop(crate::runtime::lock::lock_data_dir(dir.path()).unwrap());
+        std::os::unix::fs::symlink(disk.path(), dir.path().join(BLOBS_DIR)).unwrap();
+        assert!(check(dir.path()).is_ok());
+
+        fs::create_dir(disk.path().join("tmp")).unwrap();
+        assert!(
+            matches!(check(dir.path()), Err(InvalidDataDirError::Occupied { name, .. }) if name == "blobs/tmp")
+        );
+
+        swarm_store::BlobStore::open(disk.path()).unwrap();
+        assert!(check(dir.path()).is_ok());
     }
 }

@@ -10,6 +10,8 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
 pub(super) const LOCK_NAME: &str = "lock";
+/// The last line of the record. Other programs have lock files with a process and a host too.
+const LOCK_SIGNATURE: &str = "swarm node\n";
 
 /// The process that has last locked a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +25,7 @@ impl DataDirLockHolder {
     /// Returns `None` if no node has recorded itself in this directory. Blocks.
     pub fn of(dir: &Path) -> Option<Self> {
         let record = fs::read_to_string(dir.join(LOCK_NAME)).ok()?;
-        let (pid, host) = record.trim_end().split_once(' ')?;
+        let (pid, host) = record.lines().next()?.split_once(' ')?;
         Some(Self {
             host: host.to_owned(),
             pid: Pid::from_raw(pid.parse().ok().filter(|pid| *pid > 0)?)?,
@@ -47,6 +49,11 @@ pub fn is_data_dir_locked(dir: &Path) -> bool {
         .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
+/// Whether a node has ever recorded itself in a directory. Blocks.
+pub(super) fn has_signed_lock(dir: &Path) -> bool {
+    fs::read_to_string(dir.join(LOCK_NAME)).is_ok_and(|it| it.ends_with(LOCK_SIGNATURE))
+}
+
 /// Locks a data directory until the returned file is closed.
 pub(super) fn lock_data_dir(dir: &Path) -> Result<File, TryLockError> {
     let mut options = File::options();
@@ -59,7 +66,7 @@ pub(super) fn lock_data_dir(dir: &Path) -> Result<File, TryLockError> {
     file.try_lock()?;
 
     // The record only improves a message, and a node must be able to start on a full disk.
-    let record = format!("{} {}\n", std::process::id(), host_name());
+    let record = format!("{} {}\n{LOCK_SIGNATURE}", std::process::id(), host_name());
     let _optional = file
         .set_len(0)
         .and_then(|()| file.write_all(record.as_bytes()));
