@@ -48,7 +48,7 @@ pub async fn attach_to_commands(
     let job = fetch_workspace(client, detail, blobs).await?;
     let is_local_node_submitter = client.status().await?.node == detail.item.submitter;
     let is_owner = was_submitted_here(&job, is_local_node_submitter)?;
-    if is_owner && !LocalRunState::open(&job)?.claim_for_job(id, &detail.item.job) {
+    if is_owner && !LocalRunState::open(&job)?.claim_for_job(id, &detail.item.job)? {
         check_repeated_in_project(id, &job.manifest.working_directory)?;
     }
     let destination = match directory {

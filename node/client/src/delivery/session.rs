@@ -523,7 +523,7 @@ impl RunningSession<'_> {
             state.record_submission(&job)?;
         }
         let is_in_place = matches!(destination, Destination::InPlace);
-        if is_in_place && !state.claim_for_job(self.session.id, self.session.full_id) {
+        if is_in_place && !state.claim_for_job(self.session.id, self.session.full_id)? {
             state.keep_originals();
         }
         let ids = DeliveredJob {

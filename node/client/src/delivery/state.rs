@@ -143,16 +143,16 @@ impl LocalRunState {
 
     /// Records the short and full id of the first job that has this workspace, and returns whether they are
     /// these. A later one comes from `swarm retry`, or from any node that still has the blobs.
-    pub(super) fn claim_for_job(&self, id: &str, full_id: &str) -> bool {
+    pub(super) fn claim_for_job(&self, id: &str, full_id: &str) -> Result<bool, ApiError> {
         let ids = format!("{id} {full_id}");
         let record = self.record_path().with_extension(FIRST_JOB_EXTENSION);
-        match fs::read_to_string(&record) {
-            Ok(first_ids) => first_ids == ids,
-            Err(_) => {
-                let _the_next_job_then_counts_as_the_first = fs::write(record, ids);
-                true
+        let is_first = match fs::read_to_string(&record) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                replace_file_durably(&record, ids.as_bytes(), 0o600).map(|()| true)
             }
-        }
+            read => read.map(|first_ids| first_ids == ids),
+        };
+        is_first.map_err(|error| state_error(&record, &error))
     }
 
     /// Ignores the submitter's `--no-trash`.
