@@ -3978,7 +3978,7 @@ class TestUnnamedFiles:
         assert "secrets/db" not in self.sent(machine, f"--once '{line}'")
         assert "secrets/db" in self.sent(machine, "--once ls secrets")
 
-    @pytest.mark.parametrize("line", ["wc *", "p=*", "tool --input=pw --key=a.pem"])
+    @pytest.mark.parametrize("line", ["wc *", "p=*", "tool --input=pw --key=a.pem", "A=pw B=a.pem wc"])
     def test_only_a_whole_word_overrides_a_rule(self, machine, line):
         machine.write({"pw": "private", "a.pem": "private", ".swarmignore": "pw\n"})
 

@@ -54,10 +54,10 @@ impl WorkspacePlanner<'_> {
         // After `cd` to an unknown or impossible directory, a relative path is only a guess.
         let is_located =
             text.starts_with(b"/") || (is_reachable && !word.directory.contains(&UNKNOWN));
-        let role = if is_located {
-            word.role
-        } else {
-            WordRole::Text
+        let role = match word.role {
+            _ if !is_located => WordRole::Text,
+            WordRole::Assigned => WordRole::Argument,
+            role => role,
         };
 
         if word.role == WordRole::ShellScript {
@@ -115,7 +115,10 @@ impl WorkspacePlanner<'_> {
         if is_linked_option {
             return Ok(());
         }
-        self.add_path(base, &text, role, uses)?;
+        match word.role {
+            WordRole::Assigned => self.add_guess(base, &text, role, uses)?,
+            _ => self.add_path(base, &text, role, uses)?,
+        }
         // The `cd` may not run. But `cd sub && cat ../notes` names nothing outside the project.
         let may_skip_cd = !base.is_empty()
             && self
@@ -125,8 +128,10 @@ impl WorkspacePlanner<'_> {
             self.add_path(b"", &text, WordRole::Text, uses)?;
         }
         let is_guess = |part: &&[u8]| !name_parts.iter().any(|it| it == part);
-        let has_guesses = matches!(word.role, WordRole::Argument | WordRole::Text)
-            && guesses_in(&text).next().is_some();
+        let has_guesses = matches!(
+            word.role,
+            WordRole::Argument | WordRole::Assigned | WordRole::Text
+        ) && guesses_in(&text).next().is_some();
         if has_guesses && !self.may_be_file_name(&join_after_cd(base, &text)) {
             if let Some(value) = option_value(&text).filter(is_guess) {
                 let role = if is_exclusion_option(&text) {

@@ -96,7 +96,7 @@ impl LineScanner<'_> {
         } else if is_listed(name, TEMPORARY_DIRECTORY_VARIABLES) {
             self.record_all(values.clone(), WordRole::OutputDirectory);
         } else {
-            self.record_all(values.clone(), WordRole::Argument);
+            self.record_all(values.clone(), WordRole::Assigned);
         }
         if name != target {
             values = vec![ShellPattern::unknown()];

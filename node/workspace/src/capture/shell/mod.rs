@@ -97,6 +97,8 @@ pub(super) enum WordRole {
     /// The script in `python3 SCRIPT`. Also recorded as an argument.
     InterpretedScript,
     Argument,
+    /// The value of a variable. Like that of an option, it overrides no rule.
+    Assigned,
     /// The directory of files that do not exist yet. It is writable, but its files are not named.
     OutputDirectory,
     /// The source of `<`.

@@ -52,7 +52,8 @@ pub(in crate::capture) fn candidate_paths(
     working_directory: &Path,
 ) -> Vec<PathBuf> {
     let text = word.pattern.literal();
-    let is_script_argument = word.role == WordRole::Argument && text.ends_with(b".sh");
+    let is_script_argument =
+        matches!(word.role, WordRole::Argument | WordRole::Assigned) && text.ends_with(b".sh");
     if !matches!(word.role, WordRole::Program | WordRole::ShellScript) && !is_script_argument {
         return Vec::new();
     }

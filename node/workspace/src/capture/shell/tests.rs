@@ -38,7 +38,7 @@ fn arguments_are_unquoted_and_expanded() {
         ),
         (
             "f=d/a.b.c; x ${f%.*} ${f%%.*} ${f##*/} ${f/b/z} ${g:-h}",
-            "d/a.b.c|d/a.b|d/a|a.b.c|d/a.z.c|h",
+            "d/a.b|d/a|a.b.c|d/a.z.c|h",
         ),
         ("for i in a b; do x $i.fq; done", "a|b|a.fq|b.fq"),
         ("x a{1,2} {08..10} '{b,c}' {}", "a1|a2|08|09|10|{b,c}|{}"),
@@ -47,7 +47,7 @@ fn arguments_are_unquoted_and_expanded() {
             "d/a.fq|.fq|a.bam|/work/y",
         ),
         ("sh -c 'x $1.fq' _ a", "_|a|a.fq"),
-        ("align s", "s|s_R1.fq|\0|s"),
+        ("align s", "s_R1.fq|\0|s"),
     ] {
         assert_eq!(words_of(line, WordRole::Argument), arguments, "{line}");
     }
