@@ -311,8 +311,9 @@ impl<'a> JobBlobLoader<'a> {
     ) -> Result<(Hash, u64), JobFileErrorWithSpan> {
         let path = self.resolve_path(task_path)?;
         open_regular_file(&path, task_path)?;
+        let location = path.canonicalize().ok();
         self.check_named(&path, task_path)?;
-        let (hash, len) = self.hash_and_add(path, task_path)?;
+        let (hash, len) = self.hash_and_add(path, location, task_path)?;
         self.files.insert(task_path.path()?.to_owned(), len);
         Ok((hash, len))
     }
@@ -541,6 +542,7 @@ impl<'a> JobBlobLoader<'a> {
         walk::WalkedFile {
             relative_path,
             path,
+            location,
         }: walk::WalkedFile,
         dir: &str,
         task_path: PathWithTaskName<'_>,
@@ -562,7 +564,7 @@ impl<'a> JobBlobLoader<'a> {
         let unreadable =
             |error: io::Error| DirectoryWalkError::Unreadable(display_path.clone(), error.kind());
         File::open(&path).map_err(|error| task_path.error(unreadable(error).to_string()))?;
-        let (hash, len) = self.hash_and_add(path, task_path)?;
+        let (hash, len) = self.hash_and_add(path, location, task_path)?;
         self.files.insert(display_path.clone(), len);
         Ok(MatchedFile {
             display_path,
@@ -642,9 +644,11 @@ impl<'a> JobBlobLoader<'a> {
         Ok(ResolvedModule { hash, memory_bytes })
     }
 
+    /// Fails unless `path` still leads to the `location` for which it was judged.
     fn hash_and_add(
         &mut self,
         path: PathBuf,
+        location: Option<PathBuf>,
         task_path: PathWithTaskName<'_>,
     ) -> Result<(Hash, u64), JobFileErrorWithSpan> {
         if let Some(known) = self.hashed_files.get(&path) {
@@ -657,8 +661,17 @@ impl<'a> JobBlobLoader<'a> {
             return Ok((Hash::of(b""), metadata.len()));
         }
         let mut hasher = blake3::Hasher::new();
+        let file = open_regular_file(&path, task_path)?;
+        // Another run's delivery may have put a link there.
+        if path.canonicalize().ok() != location {
+            let message = format!(
+                "has changed at `{}` while it was read; try again",
+                path.display()
+            );
+            return Err(task_path.error(message));
+        }
         hasher
-            .update_reader(open_regular_file(&path, task_path)?)
+            .update_reader(file)
             .map_err(|error| task_path.io_error(&error))?;
         let hash = Hash::from_bytes(*hasher.finalize().as_bytes());
         let len = hasher.count();

@@ -18,7 +18,7 @@ use glob::{MatchOptions, Pattern, PatternError};
 use swarm_api::format_error_chain;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, IgnorePatternError, WithheldFileReason, origin_of_content,
+    FileSelector, IgnorePatternError, WithheldFileReason, database_of_journal, origin_of_content,
 };
 use walkdir::WalkDir;
 
@@ -155,18 +155,22 @@ impl ExcludePatterns {
             .flat_map(Path::ancestors)
             .filter(|it| it.file_name().is_some())
             .map(Path::to_string_lossy)
-            .any(|it| self.matches(dir, &it) || self.matches(&root.to_string_lossy(), &it))
+            .any(|it| {
+                self.matches(dir, &root, &it) || self.matches(&root.to_string_lossy(), &root, &it)
+            })
     }
 
-    /// Returns whether a path relative to `dir` is excluded. `dir` is the directory as written in
+    /// Returns whether a path relative to `root` is excluded. `dir` is `root` as written in
     /// the job file.
-    fn matches(&self, dir: &str, relative_path: &str) -> bool {
+    fn matches(&self, dir: &str, root: &Path, relative_path: &str) -> bool {
         if self.0.is_empty() {
             return false;
         }
         if let Ok(path) = WorkspacePath::new(format!("/{relative_path}").into_bytes())
             && let Some(origin) = origin_of_content(&path)
-            && self.matches(dir, &String::from_utf8_lossy(&origin.as_bytes()[1..]))
+            && let origin = String::from_utf8_lossy(&origin.as_bytes()[1..])
+            && (database_of_journal(&path).is_none() || root.join(&*origin).is_file())
+            && self.matches(dir, root, &origin)
         {
             return true;
         }
@@ -259,6 +263,8 @@ pub(super) struct WalkedFile {
     /// The path relative to the root of the walk.
     pub(super) relative_path: String,
     pub(super) path: PathBuf,
+    /// Where `path` led before it was judged.
+    pub(super) location: Option<PathBuf>,
 }
 
 /// An error walking a directory. Messages are printed after the directory or glob they refer to.
@@ -307,7 +313,8 @@ pub(super) fn find_files(
         let relative_path = relative_path.to_string_lossy().into_owned();
         let display_path = join_path(dir, &relative_path);
         let mut skip = |reason: &str| _ = skipped.insert(format!("`{display_path}` {reason}"));
-        let is_wanted = !exclude.matches(dir, &relative_path)
+        let location = path.canonicalize().ok();
+        let is_wanted = !exclude.matches(dir, root, &relative_path)
             && (!is_dir || filter.should_descend(&relative_path));
         let withheld = match selector.as_mut() {
             Some(selector)
@@ -344,6 +351,7 @@ pub(super) fn find_files(
                 kind if kind.is_file() => found.push(WalkedFile {
                     relative_path,
                     path: entry.into_path(),
+                    location,
                 }),
                 kind if kind.is_socket() => skip("is a socket"),
                 kind if kind.is_fifo() => skip("is a pipe"),
