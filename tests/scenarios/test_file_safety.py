@@ -4113,6 +4113,54 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--once true")
         assert "d/e/other" in sent and "123" not in sent
 
+    @pytest.mark.parametrize(
+        "pattern",
+        ["current", "current/", "v2\\pw", "~/project/v2/pw", "../project/v2", "other/../v2"],
+    )
+    def test_line_of_an_ignore_file_may_be_any_path(self, machine, pattern):
+        machine.write({"v2/pw": "private", "other/a": "1", ".swarmignore": pattern})
+        machine.succeed("ln -s v2 current")
+
+        sent = self.sent(machine, "--once true")
+        assert "other/a" in sent and "  v2/pw" not in sent
+
+    @pytest.mark.parametrize("pattern", ["~/docs/pw", "../docs/pw", "$HOME/docs/p*"])
+    def test_ignore_file_may_have_a_path_outside(self, machine, pattern):
+        machine.write({"../docs/pw": "private", "../docs/a": "1"})
+        machine.write({".swarmignore": pattern})
+
+        sent = self.sent(machine, "ls ::: ../docs")
+        assert "docs/a" in sent and "docs/pw (" not in sent
+
+    def test_patterns_apply_to_a_run_behind_a_link(self, machine):
+        machine.write({"../disk/pw": "private", "../disk/a": "1"})
+        machine.write({".swarmignore": "data/pw\n"})
+        machine.succeed("ln -s ../disk data")
+
+        sent = self.sent(machine, "--once true", "data")
+        assert "  a (" in sent and "  pw (" not in sent
+
+    @pytest.mark.parametrize(
+        "setup",
+        [
+            "git config core.ignoreCase true; echo PW > .gitignore",
+            "git config core.excludesFile '~'$USER/rules",
+            "export GIT_CONFIG_{COUNT=1,KEY_0=core.excludesFile,VALUE_0=$HOME/rules}",
+        ],
+    )
+    def test_settings_of_git_apply(self, machine, setup):
+        machine.write({"pw": "private", "other": "1", "../rules": "pw\n"})
+
+        run = machine.succeed(f"git init -q; {setup}; swarm run --dry-run --once true")
+        assert "  other (" in run.stderr and "  pw (" not in run.stderr
+
+    def test_exclusion_of_an_input_covers_no_journal_without_a_database(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["true"]\n'
+        job += 'inputs.d = { dir = "d", exclude = ["travel"] }\n'
+        machine.write({"job.toml": job, "d/travel-journal": "1"})
+
+        assert "travel-journal" in machine.succeed("swarm plan job.toml").stdout
+
     def test_job_that_repeats_another_is_delivered_only_from_its_project(self, machine):
         machine.write({"a": "1", "../other/b": "1"})
         machine.run("swarm run 'rm {}; false' ::: a")

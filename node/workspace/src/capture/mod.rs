@@ -56,11 +56,11 @@ pub use self::blob::{CapturedBlob, CapturedBlobSource};
 pub use self::downloads::{
     DownloadPlacementError, DownloadedFile, is_download_directory, is_downloaded_file,
 };
-pub(crate) use self::environment::account_home;
 pub use self::environment::{
     CapturedEnvironment, EnvironmentError, EnvironmentRequest, WithheldReason,
     is_credential_variable,
 };
+pub(crate) use self::environment::{account_home, home_of_user};
 pub use self::error::CaptureError;
 pub use self::guesses::may_exist;
 pub use self::in_place::{InPlaceCaptureError, capture_in_place};

@@ -11,15 +11,19 @@ use std::path::{Path, PathBuf};
 use etcetera::BaseStrategy as _;
 
 use super::git_rules::read_lines;
+use crate::capture::home_of_user;
 
 /// Maximum number of configuration files that are read, which ends a cycle of includes.
 const SETTINGS_FILES_MAX: usize = 64;
+const FALSE_VALUES: [&str; 5] = ["", "0", "false", "no", "off"];
 
 /// Files of patterns, and those that have decided on them. None need exist.
 #[derive(Default)]
 pub(super) struct ConfiguredPatterns {
     pub(super) pattern_files: Vec<PathBuf>,
     pub(super) settings_files: Vec<PathBuf>,
+    /// Whether `core.ignoreCase` is set, as in a repository that was copied from macOS.
+    pub(super) ignores_case: bool,
 }
 
 impl ConfiguredPatterns {
@@ -36,6 +40,9 @@ impl ConfiguredPatterns {
         }
         let mut configured = Self::read(settings, Path::new(""));
         configured.pattern_files.extend(default);
+        for (key, value) in settings_in_variables() {
+            configured.apply(&key, &value, Path::new(""));
+        }
         configured
     }
 
@@ -71,33 +78,60 @@ impl ConfiguredPatterns {
                     is_include_section = header.to_ascii_lowercase().starts_with("include");
                 }
                 match parse_setting(&line) {
-                    Some((key, value)) if key.eq_ignore_ascii_case("excludesFile") => {
-                        configured.pattern_files.push(work_tree.join(value));
-                    }
                     Some((key, value))
                         if is_include_section
                             && key.eq_ignore_ascii_case("path")
                             && configured.settings_files.len() < SETTINGS_FILES_MAX =>
                     {
-                        pending.push(file.with_file_name("").join(value));
+                        pending.push(file.with_file_name("").join(expand_tilde(&value)));
                     }
-                    _ => {}
+                    Some((key, value)) => configured.apply(key, &value, work_tree),
+                    None => {}
                 }
             }
             configured.settings_files.push(file);
         }
         configured
     }
+
+    fn apply(&mut self, key: &str, value: &str, work_tree: &Path) {
+        if key.eq_ignore_ascii_case("excludesFile") {
+            self.pattern_files.push(work_tree.join(expand_tilde(value)));
+        } else if key.eq_ignore_ascii_case("ignoreCase") {
+            self.ignores_case |= !FALSE_VALUES.iter().any(|it| value.eq_ignore_ascii_case(it));
+        }
+    }
 }
 
-/// The key of a line, which may follow its section's header, and its value as a path.
-fn parse_setting(line: &str) -> Option<(&str, PathBuf)> {
+/// The keys, without their sections, and the values that `GIT_CONFIG_COUNT` announces.
+fn settings_in_variables() -> impl Iterator<Item = (String, String)> {
+    let count = env::var("GIT_CONFIG_COUNT").ok();
+    let count: usize = count.and_then(|it| it.parse().ok()).unwrap_or(0);
+    (0..count).map_while(|index| {
+        let key = env::var(format!("GIT_CONFIG_KEY_{index}")).ok()?;
+        let value = env::var(format!("GIT_CONFIG_VALUE_{index}")).ok()?;
+        Some((key.rsplit('.').next()?.to_owned(), value))
+    })
+}
+
+/// Replaces a leading `~/` or `~USER/` by that home directory.
+pub(super) fn expand_tilde(path: &str) -> PathBuf {
+    let parts = path.strip_prefix('~').and_then(|it| it.split_once('/'));
+    let expanded = parts.and_then(|(user, relative)| match user {
+        "" => Some(env::home_dir()?.join(relative)),
+        user => Some(home_of_user(user)?.join(relative)),
+    });
+    expanded.unwrap_or_else(|| path.into())
+}
+
+/// The key of a line, which may follow its section's header, and its value.
+fn parse_setting(line: &str) -> Option<(&str, String)> {
     let line = line.trim_start();
     let setting = match line.starts_with('[') {
         true => line.split_once(']')?.1,
         false => line,
     };
-    let (key, text) = setting.split_once('=')?;
+    let (key, text) = setting.split_once('=').unwrap_or((setting, "true"));
     let (mut value, mut is_quoted) = (String::new(), false);
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
@@ -108,12 +142,7 @@ fn parse_setting(line: &str) -> Option<(&str, PathBuf)> {
             _ => value.push(character),
         }
     }
-    let value = value.trim();
-    let path = match value.strip_prefix("~/").zip(env::home_dir()) {
-        Some((relative, home)) => home.join(relative),
-        None => value.into(),
-    };
-    Some((key.trim(), path))
+    Some((key.trim(), value.trim().to_owned()))
 }
 
 #[cfg(test)]

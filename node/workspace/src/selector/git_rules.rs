@@ -58,6 +58,8 @@ struct DirectoryPatterns {
     repository: Vec<Gitignore>,
     /// The user's, which apply at every work tree, and at the project, which need not be in one.
     user: Vec<Gitignore>,
+    /// Whether the directory is a work tree in which git is configured to ignore case.
+    ignores_case: bool,
 }
 
 /// How paths and patterns are compared. git too ignores case where the file system does.
@@ -113,8 +115,14 @@ impl GitIgnoreRules {
     /// Whether a pattern matches the path itself. Callers track ignored ancestors.
     pub(super) fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
         self.matches(path, is_directory, Spelling::Exact)
-            || (self.case_probe.ignores_case(local_path(path))
-                && self.matches(path, is_directory, Spelling::Folded))
+            || (self.ignores_case(path) && self.matches(path, is_directory, Spelling::Folded))
+    }
+
+    fn ignores_case(&mut self, path: &WorkspacePath) -> bool {
+        let mut directories = path.ancestors().skip(1);
+        USER_PATTERNS.ignores_case
+            || self.case_probe.ignores_case(local_path(path))
+            || directories.any(|it| self.patterns_at(it, Spelling::Exact).ignores_case)
     }
 
     /// Whether the path itself matches a pattern that a repository keeps outside the [`PATTERN_FILES`].
@@ -190,7 +198,7 @@ impl DirectoryPatterns {
     ) -> Self {
         let local = local_path(directory);
         let read = |files: &[PathBuf]| read_patterns(files, directory, project, spelling);
-        let repository_files = ConfiguredPatterns::of_work_tree(local).pattern_files;
+        let repository = ConfiguredPatterns::of_work_tree(local);
         let mut user_files = Vec::new();
         if directory == project || local.join(".git").exists() {
             user_files.extend(USER_PATTERNS.pattern_files.iter().map(|it| local.join(it)));
@@ -210,7 +218,8 @@ impl DirectoryPatterns {
             own: read(&PATTERN_FILES.map(|name| local.join(name))),
             may_negate: true,
             former,
-            repository: repository_files.chunks(1).map(read).collect(),
+            repository: repository.pattern_files.chunks(1).map(read).collect(),
+            ignores_case: repository.ignores_case,
             user: user_files.chunks(1).map(read).collect(),
         }
     }

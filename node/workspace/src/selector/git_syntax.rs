@@ -82,6 +82,8 @@ fn translate_brackets(mut rest: &str) -> Option<(String, &str)> {
                 escaped @ ('!' | '^') => members.extend(['\0', escaped]),
                 escaped => members.push(escaped),
             },
+            // After a range, it starts no other.
+            '-' if members.chars().nth_back(1) == Some('-') => last = "-",
             member => members.push(member),
         }
     }
@@ -110,6 +112,7 @@ mod tests {
             ("{a", "{a", "a"),
             (r"g[a\-z]", "g-", "gb"),
             (r"[x\]]", "]", "y"),
+            ("[a-c-e]", "-", "d"),
             ("[]a]", "]", "b"),
             ("[![:digit:]_]x", "ax", "1x"),
             ("[[:punct:]]", "d/!", "a"),

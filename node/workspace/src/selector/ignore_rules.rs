@@ -10,8 +10,9 @@ use rustix::fs::{AtFlags, statat};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path, to_lowercase};
+use super::git_config::expand_tilde;
 use super::pattern_prefixes::directory_prefixes;
-use super::{git_syntax, local_path};
+use super::{git_syntax, local_path, real_path};
 
 /// The file whose patterns apply to its directory and everything below.
 pub const IGNORE_FILE_NAME: &str = ".swarmignore";
@@ -65,7 +66,7 @@ pub(super) enum PatternSense {
 pub(super) struct IgnoreRules {
     working_directory: WorkspacePath,
     excludes: PatternList,
-    /// Those of them that may be meant as paths, anchored at the root.
+    /// The [`real_locations`] of these and of the patterns around the working directory, anchored at the root.
     excluded_paths: PatternList,
     /// The ignore file of each directory that has been examined.
     files: HashMap<WorkspacePath, Option<PatternList>>,
@@ -220,16 +221,17 @@ impl IgnoreRules {
             origin: "the `exclude` option".to_owned(),
             source: source.into(),
         };
-        let paths = excludes.iter().flat_map(|pattern| {
-            let leaving = pattern
-                .strip_prefix("./")
-                .filter(|it| it.starts_with("../"));
-            as_absolute_pattern(leaving.unwrap_or(pattern), working_directory)
-        });
+        let mut paths = real_locations(excludes, working_directory, working_directory);
+        for anchor in working_directory.ancestors() {
+            // An invalid file is reported as soon as it is needed for a verdict.
+            if let Ok(Some(lines)) = read_lines(&anchor) {
+                let locations = real_locations(&lines, &anchor, working_directory);
+                paths.extend(locations.into_iter().filter(|it| is_user_location(it)));
+            }
+        }
         Ok(Self {
-            excluded_paths: PatternList::new(&WorkspacePath::root(), paths.collect())
-                .map_err(invalid)?,
             excludes: PatternList::new(working_directory, excludes.to_vec()).map_err(invalid)?,
+            excluded_paths: PatternList::new(&WorkspacePath::root(), paths).map_err(invalid)?,
             working_directory: working_directory.clone(),
             files: HashMap::new(),
             prefixes: HashMap::new(),
@@ -445,12 +447,62 @@ fn normalize(line: &str) -> String {
     [slash(is_anchored), &names.join("/"), slash(is_directory)].concat()
 }
 
+/// Absolute patterns for what those `lines` mean that are written like paths which git would not follow.
+fn real_locations(
+    lines: &[String],
+    anchor: &WorkspacePath,
+    working_directory: &WorkspacePath,
+) -> Vec<String> {
+    let mut locations = Vec::new();
+    for line in lines.iter().filter(|it| !it.starts_with(['#', '!'])) {
+        locations.extend(as_absolute_pattern(line, anchor, working_directory));
+        let is_lifted = lines.iter().any(|it| it.strip_prefix('!') == Some(line));
+        if !is_lifted {
+            locations.extend(respelled_location(line, anchor, working_directory));
+        }
+    }
+    locations
+}
+
+/// Whether an absolute pattern is valid and outside the system's directories. In a file, `/usr/lib` is
+/// more likely a part of the project.
+fn is_user_location(pattern: &str) -> bool {
+    let path = WorkspacePath::new(pattern.trim_end_matches('/'));
+    path.is_ok_and(|it| it.mount_point().is_some())
+        && PatternList::new(&WorkspacePath::root(), vec![pattern.to_owned()]).is_ok()
+}
+
+/// The pattern for the entry below `anchor` that a line leads to, if the line is the path of a link, or has
+/// backslashes or `..`. What is outside is sent only if it is named.
+fn respelled_location(
+    line: &str,
+    anchor: &WorkspacePath,
+    working_directory: &WorkspacePath,
+) -> Option<String> {
+    let relative = line.trim_matches('/');
+    let mut spellings = [relative.to_owned(), relative.replace('\\', "/")].into_iter();
+    let location = spellings.find_map(|it| real_path(&local_path(anchor).join(it)))?;
+    let is_respelled =
+        local_path(&location) != local_path(anchor).join(relative) || relative.contains('\\');
+    let is_inside = location.starts_with(anchor) && !working_directory.starts_with(&location);
+    let text = local_path(&location).to_str()?;
+    (is_respelled && is_inside).then(|| git_syntax::escape(text))
+}
+
 /// The pattern for the real location of an absolute path, or of one that starts with `..` or `~`.
-fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Option<String> {
+fn as_absolute_pattern(
+    pattern: &str,
+    anchor: &WorkspacePath,
+    working_directory: &WorkspacePath,
+) -> Option<String> {
+    let leaving = pattern
+        .strip_prefix("./")
+        .filter(|it| it.starts_with("../"));
+    let pattern = leaving.unwrap_or(pattern);
     let path = match pattern.split_once('/')? {
-        ("" | "..", _) => local_path(working_directory).join(pattern),
-        ("~", relative) => std::env::home_dir()?.join(relative),
-        _ => return None,
+        ("" | "..", _) => local_path(anchor).join(pattern),
+        ("$HOME" | "${HOME}", relative) => std::env::home_dir()?.join(relative),
+        _ => Some(expand_tilde(pattern)).filter(|it| it.is_absolute())?,
     };
     // The rest may have wildcards, or not exist yet.
     let (directory, location) = path
@@ -506,6 +558,18 @@ fn source_of_bytecode(path: &WorkspacePath) -> Option<WorkspacePath> {
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
+    let patterns = read_lines(directory)?.map(|lines| PatternList::new(directory, lines));
+    patterns.transpose().map_err(|error| IgnorePatternError {
+        origin: format!(
+            "`{}`",
+            local_path(directory).join(IGNORE_FILE_NAME).display()
+        ),
+        source: error.into(),
+    })
+}
+
+/// The lines of a directory's ignore file, if it has one.
+fn read_lines(directory: &WorkspacePath) -> Result<Option<Vec<String>>, IgnorePatternError> {
     let path = local_path(directory).join(IGNORE_FILE_NAME);
     // A link that leads nowhere is an error, since it was meant to exclude something.
     let is_unreachable = has_unreachable_ignore_file(directory);
@@ -527,8 +591,7 @@ fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, Ig
         .trim_start_matches('\u{feff}')
         .lines()
         .map(str::to_owned);
-    let patterns = PatternList::new(directory, lines.collect());
-    patterns.map(Some).map_err(|error| failed(error.into()))
+    Ok(Some(lines.collect()))
 }
 
 /// Whether a directory has an ignore file whose path is longer than the limit.

@@ -5,14 +5,14 @@
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::ignore_rules::IgnoreRules;
-use super::{local_path, real_path, to_workspace_path};
+use super::{links_of_logical_directory, local_path, real_path, to_workspace_path};
 
 /// A symbolic link, and the real location of its target.
 type Link = (WorkspacePath, WorkspacePath);
 
 pub(super) struct LinkAliases {
     working_directory: WorkspacePath,
-    /// The links on the way to the paths that a job has used, or that its patterns spell.
+    /// The links on the way to the working directory and to the paths that a job has used, or that its patterns spell.
     used: Vec<Link>,
     /// Whether `used` has those through which patterns lead.
     has_links_of_patterns: bool,
@@ -24,7 +24,10 @@ impl LinkAliases {
     pub(super) fn new(working_directory: &WorkspacePath) -> Self {
         Self {
             working_directory: working_directory.clone(),
-            used: Vec::new(),
+            used: links_of_logical_directory(working_directory)
+                .into_iter()
+                .filter(|(link, target)| !link.starts_with(target))
+                .collect(),
             has_links_of_patterns: false,
             top_level: None,
         }

@@ -208,12 +208,7 @@ impl FileSelector {
     pub fn in_directory(working_directory: &Path, home: Option<&Path>) -> Self {
         let mut entry_links = links_on_the_way(working_directory);
         let working_directory = real_path(working_directory).unwrap_or_else(WorkspacePath::root);
-        // Only the shell knows how its `cd` was spelled.
-        if let Some(logical) = std::env::var_os("PWD").map(PathBuf::from)
-            && real_path(&logical).as_ref() == Some(&working_directory)
-        {
-            entry_links.extend(links_on_the_way(&logical));
-        }
+        entry_links.extend(links_of_logical_directory(&working_directory));
         let selector = Self::new(&working_directory, home.and_then(real_path).as_ref(), &[]);
         Self {
             entry_links,
@@ -1115,6 +1110,14 @@ pub fn links_on_the_way(path: &Path) -> Vec<(WorkspacePath, WorkspacePath)> {
         }
     }
     links
+}
+
+/// The links through which the user's shell has entered `directory`. Only it knows how its `cd` was spelled.
+fn links_of_logical_directory(directory: &WorkspacePath) -> Vec<(WorkspacePath, WorkspacePath)> {
+    let logical = std::env::var_os("PWD").map(PathBuf::from);
+    logical
+        .filter(|it| real_path(it).as_ref() == Some(directory))
+        .map_or_else(Vec::new, |it| links_on_the_way(&it))
 }
 
 /// The device and inode of the file that `path` leads to, and of each symbolic link on the way.

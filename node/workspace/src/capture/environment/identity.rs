@@ -2,7 +2,7 @@
 //!
 //! Names come from the C library, since `/etc/passwd` lacks the users of a directory service.
 
-use std::ffi::{CStr, OsStr, c_char, c_int};
+use std::ffi::{CStr, CString, OsStr, c_char, c_int};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::ffi::OsStrExt;
@@ -27,8 +27,8 @@ const ACCOUNTS_BYTES_MAX: usize = 256 << 10;
 const OWN_LOOPBACK_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 pub(super) const HOSTS_PATH: &str = "/etc/hosts";
 
-/// The signature of `getpwuid_r` and `getgrgid_r`.
-type RecordLookup<R> = unsafe extern "C" fn(u32, *mut R, *mut c_char, usize, *mut *mut R) -> c_int;
+/// The signature of `getpwuid_r`, `getpwnam_r` and `getgrgid_r`.
+type RecordLookup<K, R> = unsafe extern "C" fn(K, *mut R, *mut c_char, usize, *mut *mut R) -> c_int;
 
 /// The effective user and group, and the home directory. An id without a name is its own name.
 pub(super) fn current_user(variables: &TaskVariables) -> (WorkspaceUser, Option<PathBuf>) {
@@ -59,6 +59,13 @@ pub(super) fn current_user(variables: &TaskVariables) -> (WorkspaceUser, Option<
 /// The home directory of the effective user's account, whatever `HOME` says.
 pub(crate) fn account_home() -> Option<PathBuf> {
     let [home] = look_up(libc::getpwuid_r, geteuid().as_raw(), |user| [user.pw_dir]);
+    home.as_deref().map(OsStr::from_bytes).map(PathBuf::from)
+}
+
+/// The home directory of the account with this name.
+pub(crate) fn home_of_user(name: &str) -> Option<PathBuf> {
+    let name = CString::new(name).ok()?;
+    let [home] = look_up(libc::getpwnam_r, name.as_ptr(), |user| [user.pw_dir]);
     home.as_deref().map(OsStr::from_bytes).map(PathBuf::from)
 }
 
@@ -150,9 +157,9 @@ fn plain_name(bytes: &[u8]) -> Option<String> {
 
 /// Copies the string fields that `fields` selects from the record with this id.
 #[expect(unsafe_code, reason = "only the C library can query the user database")]
-fn look_up<R, const N: usize>(
-    lookup: RecordLookup<R>,
-    id: u32,
+fn look_up<K: Copy, R, const N: usize>(
+    lookup: RecordLookup<K, R>,
+    key: K,
     fields: fn(&R) -> [*mut c_char; N],
 ) -> [Option<Vec<u8>>; N] {
     let mut buffer: Vec<c_char> = vec![0; RECORD_BYTES_INITIAL];
@@ -160,8 +167,9 @@ fn look_up<R, const N: usize>(
     let mut found = ptr::null_mut();
     loop {
         let (start, len) = (buffer.as_mut_ptr(), buffer.len());
-        // SAFETY: All pointers are valid for writes, and `len` is the length of the buffer.
-        let status = unsafe { lookup(id, record.as_mut_ptr(), start, len, &raw mut found) };
+        // SAFETY: A key that is a name outlives the call, the other pointers are valid for writes,
+        // and `len` is the length of the buffer.
+        let status = unsafe { lookup(key, record.as_mut_ptr(), start, len, &raw mut found) };
         match status {
             0 if !found.is_null() => break,
             libc::EINTR => {}

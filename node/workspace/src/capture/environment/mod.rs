@@ -21,7 +21,7 @@ use swarm_protocol::workspace::{SystemFile, WorkspaceHost, WorkspacePath, Worksp
 use swarm_protocol::{BlobRef, EnvName, EnvValue, Hash, InvalidArgOrEnvTextError};
 
 pub use self::credentials::is_credential_variable;
-pub(crate) use self::identity::account_home;
+pub(crate) use self::identity::{account_home, home_of_user};
 use self::locale::LocaleSources;
 pub use self::variables::WithheldReason;
 use self::variables::{ENVIRONMENT_BYTES_MAX, TaskVariables, VARIABLE_BYTES_MAX};
