@@ -58,6 +58,16 @@ const MACHINE_SETTINGS: [&str; 13] = [
     "terminfo/",
 ];
 
+/// The directories below `/usr` in which nearly every program looks in vain. Programs have stubs.
+const OPTIONAL_SOFTWARE_DIRECTORIES: [&[u8]; 6] = [
+    b"__pycache__",
+    b"bin",
+    b"glibc-hwcaps",
+    b"locale",
+    b"locale-langpack",
+    b"sbin",
+];
+
 /// A system call of a stopped thread.
 pub(super) struct StoppedCall {
     pub(super) thread: i32,
@@ -758,6 +768,10 @@ pub(super) fn write_memory(thread: i32, address: u64, bytes: &[u8]) -> io::Resul
 fn record_missing(recorder: &AccessRecorder, call: &StoppedCall, path: &WorkspacePath) {
     recorder.record_missing_software(path.clone());
     let text = path.as_bytes();
+    let is_optional = |name| OPTIONAL_SOFTWARE_DIRECTORIES.contains(&name);
+    if text.starts_with(b"/usr/") && !path.components().any(is_optional) {
+        recorder.record_unshipped_path(path);
+    }
     let Some(relative) = text.strip_prefix(b"/etc/") else {
         return;
     };

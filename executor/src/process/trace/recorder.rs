@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
-    ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UnsentMetadata, WorkspaceManifest, WorkspacePath,
-    WorkspaceViolation, is_cache_name,
+    ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UNSHIPPED_PATHS_MAX, UnsentMetadata,
+    WorkspaceManifest, WorkspacePath, WorkspaceViolation, is_cache_name,
 };
 
 use super::shared_files::{MissCertainty, SharedFileGuard};
@@ -24,6 +24,8 @@ const MISSING_SOFTWARE_MAX: usize = 200;
 pub(in crate::process) struct AccessRecorder {
     working_directory: Option<WorkspacePath>,
     has_submitters_host_name: bool,
+    /// Whether the system directories are a selection of the submitter's.
+    has_submitters_system: bool,
     /// Where the job's environment is mounted in the workspace.
     software_mounts: BTreeSet<WorkspacePath>,
     /// Where tasks use the real files.
@@ -78,6 +80,7 @@ struct RecordedAccesses {
     missing_settings: BTreeSet<WorkspacePath>,
     probed_settings: BTreeSet<WorkspacePath>,
     missing_software: Vec<WorkspacePath>,
+    unshipped_paths: BTreeSet<WorkspacePath>,
     bound_ports: BTreeSet<u16>,
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
@@ -92,6 +95,7 @@ struct RecordedAccesses {
 impl AccessRecorder {
     pub(in crate::process) fn new(
         manifest: &WorkspaceManifest,
+        has_submitters_system: bool,
         software_mounts: BTreeSet<WorkspacePath>,
         shared_mounts: BTreeSet<WorkspacePath>,
         file_list_limit: FileListLimit,
@@ -99,6 +103,7 @@ impl AccessRecorder {
         Self {
             working_directory: Some(manifest.working_directory.clone()),
             has_submitters_host_name: manifest.host.name.is_some(),
+            has_submitters_system,
             software_mounts,
             shared_mounts,
             file_list_limit,
@@ -224,6 +229,7 @@ impl AccessRecorder {
         state.missing_settings.clear();
         state.probed_settings.clear();
         state.missing_software.clear();
+        state.unshipped_paths.clear();
         state.bound_ports.clear();
         state.local_ports.clear();
         state.shared_files = SharedFileGuard::default();
@@ -241,6 +247,7 @@ impl AccessRecorder {
         state.has_read_host_name |= log.has_read_host_name;
         state.missing_settings.extend(log.missing_settings);
         state.probed_settings.extend(log.probed_settings);
+        state.unshipped_paths.extend(log.unshipped_paths);
         state.bound_ports.extend(log.bound_ports);
         let destroyed_file = &mut state.shared_files.destroyed_file;
         *destroyed_file = log.removed_shared_file.or(destroyed_file.take());
@@ -267,6 +274,7 @@ impl AccessRecorder {
             has_read_host_name: state.has_read_host_name,
             missing_settings: state.missing_settings.clone(),
             probed_settings: state.probed_settings.clone(),
+            unshipped_paths: state.unshipped_paths.clone(),
             bound_ports: state.bound_ports.clone(),
             is_incomplete: state.is_incomplete,
             has_called_ptrace: state.has_called_ptrace,
@@ -448,6 +456,13 @@ impl AccessRecorder {
         };
         if missing.len() < MISSING_SOFTWARE_MAX {
             missing.insert(path);
+        }
+    }
+
+    pub(super) fn record_unshipped_path(&self, path: &WorkspacePath) {
+        let unshipped = &mut self.state.lock().unshipped_paths;
+        if self.has_submitters_system && unshipped.len() < UNSHIPPED_PATHS_MAX {
+            unshipped.insert(path.clone());
         }
     }
 

@@ -48,6 +48,7 @@ impl LiveAccessLog {
             bytes <= LIVE_LOG_BYTES_MAX
         });
         log.missing_software.clear();
+        log.unshipped_paths.clear();
         log.unsent_metadata.clear();
         log
     }

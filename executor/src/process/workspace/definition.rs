@@ -32,6 +32,7 @@ pub struct WorkspaceDefinition {
     pub(super) listing_orders: BTreeMap<WorkspacePath, Arc<[u8]>>,
     program: WorkspaceProgram,
     is_traced: bool,
+    has_submitters_system: bool,
     pub(super) file_list_limit: FileListLimit,
     /// The indexes of the manifest's packs.
     pub(super) packs: Vec<Arc<PackIndex>>,
@@ -87,6 +88,7 @@ impl WorkspaceDefinition {
             manifest,
             program,
             is_traced: sandboxed.is_traced,
+            has_submitters_system: has_submitters_system(sandboxed),
             file_list_limit: sandboxed.file_list_limit,
             packs,
             implied: WorkspaceEntries::new(),
@@ -128,6 +130,7 @@ impl WorkspaceDefinition {
         let (host_mounts, environment_mounts, declared_mounts) = mounts_in_workspace(sandboxed);
         host_mounts == self.host_mounts
             && sandboxed.is_traced == self.is_traced
+            && has_submitters_system(sandboxed) == self.has_submitters_system
             && environment_mounts == self.environment_mounts
             && declared_mounts == self.declared_mounts
             && self
@@ -241,6 +244,7 @@ impl WorkspaceDefinition {
         self.is_traced.then(|| {
             Arc::new(AccessRecorder::new(
                 &self.manifest,
+                self.has_submitters_system,
                 software,
                 shared,
                 self.file_list_limit,
@@ -366,6 +370,11 @@ fn mounts_in_workspace(
     environment_mounts.retain(|path, _| is_in_workspace(path));
     let declared_mounts = environment.manifest.mounts.clone();
     (host_mounts, environment_mounts, declared_mounts)
+}
+
+fn has_submitters_system(sandboxed: &SandboxedProgram) -> bool {
+    let environment = sandboxed.environment.as_ref();
+    environment.is_some_and(|it| it.manifest.has_submitters_system())
 }
 
 /// Compares two sets of entries in one pass.

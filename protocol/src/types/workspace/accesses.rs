@@ -18,6 +18,8 @@ use crate::types::is_default;
 
 /// Maximum total length of the paths that a node records for one task.
 pub const ACCESS_LOG_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of [`AccessLog::unshipped_paths`].
+pub const UNSHIPPED_PATHS_MAX: usize = 10_000;
 
 /// The paths that a task has used. None leads through a symbolic link of the sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +63,10 @@ pub struct AccessLog {
     /// The same for other programs, many of which look for their settings whatever they are asked to do.
     #[serde(skip_serializing_if = "is_default")]
     pub probed_settings: BTreeSet<WorkspacePath>,
+    /// The first [`UNSHIPPED_PATHS_MAX`] paths that the task did not find in the part of the submitter's
+    /// `/usr` that was shipped.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unshipped_paths: BTreeSet<WorkspacePath>,
     /// The ports that the task has chosen to bind on all addresses or the loopback interface.
     #[serde(skip_serializing_if = "is_default")]
     pub bound_ports: BTreeSet<u16>,

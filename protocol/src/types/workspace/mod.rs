@@ -20,7 +20,9 @@ mod manifest;
 mod pack;
 mod path;
 
-pub use self::accesses::{ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UnsentMetadata};
+pub use self::accesses::{
+    ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UNSHIPPED_PATHS_MAX, UnsentMetadata,
+};
 pub use self::changes::{
     CommandReport, FileChange, FileChangeKind, REPORT_BYTES_MAX, ReadReportError, WorkspaceReport,
     WorkspaceViolation,

@@ -11,8 +11,8 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{
-    AccessKinds, FileChangeKind, UnsentMetadata, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
-    WorkspaceReport, WorkspaceTask,
+    AccessKinds, FileChangeKind, UNSHIPPED_PATHS_MAX, UnsentMetadata, WorkspaceEntry,
+    WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
 };
 use swarm_workspace::selector::is_credential;
 
@@ -39,6 +39,8 @@ enum UnsentState {
     Credential,
     SystemSetting,
     ProbedSetting,
+    UnshippedFile,
+    UncheckedSoftware,
     TemporaryFile,
     Times,
     GitIndex,
@@ -203,7 +205,9 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         UnsentState::MountPoint => removed.iter().find(|it| it.starts_with(path)).copied(),
         UnsentState::Identity => removed_link,
         // Many programs look for one, whatever they are asked to do.
-        UnsentState::ProbedSetting => None,
+        UnsentState::ProbedSetting
+        | UnsentState::UnshippedFile
+        | UnsentState::UncheckedSoftware => None,
         UnsentState::Credential
         | UnsentState::NewAttribute
         | UnsentState::NewHardLink
@@ -291,6 +295,17 @@ fn find_differences<'a>(
             .iter()
             .filter(|it| is_missed_setting(manifest, it, state));
         differences.extend(settings.map(|path| (state, path)));
+    }
+    // After a failure, a hint names them.
+    if report.commands.iter().all(|it| it.status.is_success()) {
+        let unshipped = log
+            .unshipped_paths
+            .iter()
+            .filter(|it| is_missed_software(manifest, it));
+        differences.extend(unshipped.map(|path| (UnsentState::UnshippedFile, path)));
+    }
+    if log.unshipped_paths.len() >= UNSHIPPED_PATHS_MAX {
+        differences.push((UnsentState::UncheckedSoftware, &manifest.working_directory));
     }
     let missed = log
         .paths
@@ -388,6 +403,14 @@ fn is_missed_setting(
         && !path.ancestors().any(|it| manifest.without.contains(&it))
 }
 
+/// Whether a path is a file in `/usr` that the user has, and has not chosen to do without.
+fn is_missed_software(manifest: &WorkspaceManifest, path: &WorkspacePath) -> bool {
+    let local = as_std_path(path);
+    local.starts_with("/usr")
+        && local.is_file()
+        && !path.ancestors().any(|it| manifest.without.contains(&it))
+}
+
 /// Whether the user may not read a file of which the task owns a readable stand-in.
 fn is_readable_only_in_task(
     manifest: &WorkspaceManifest,
@@ -463,6 +486,12 @@ impl UnsentState {
             ),
             Self::SystemSetting | Self::ProbedSetting => format!(
                 "a task did not find `{path}`, because most of `/etc` is not sent; `--include` sends single files, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
+            ),
+            Self::UnshippedFile => format!(
+                "a task went on without `{path}`, which was not shipped; `--with` ships it, and `--without` accepts that it is missing (`with_=` and `without=` in Python)"
+            ),
+            Self::UncheckedSoftware => format!(
+                "a task looked in vain for more than {UNSHIPPED_PATHS_MAX} paths in `/usr`; the others were not compared with your files"
             ),
             Self::TemporaryFile => format!(
                 "a task did not find `{path}`, which you have in `TMPDIR`; for tasks that is `/tmp`, so name the file by its own path"
