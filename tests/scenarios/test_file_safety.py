@@ -4132,6 +4132,75 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "ls ::: ../docs")
         assert "docs/a" in sent and "docs/pw (" not in sent
 
+    @pytest.mark.parametrize(
+        "pattern, line",
+        [
+            ("data/pw", "swarm run --once 'ln -sfn v2 current'"),
+            ("build/data/pw", "swarm run --once rm -r build"),
+            ("data", "echo rm data > s; swarm run --once 'sh < s'"),
+            ("data/pw", "swarm run --once rm data; swarm attach @last --to ."),
+        ],
+    )
+    def test_pattern_outlasts_a_link_on_its_way(self, machine, pattern, line):
+        machine.write({"v1/pw": "private", "v2/a": "1", "build/a": "1"})
+        machine.write({".swarmignore": pattern, "step": "cat v1/pw"})
+        machine.succeed("ln -s v1 current; ln -s current data; ln -s ../v1 build/data")
+        machine.run(line)
+
+        assert not machine.path(pattern).exists()
+        assert_failed(machine.run("swarm run --once 'sh < step'"), "excluded")
+        machine.succeed("rm .swarmignore; swarm run --once 'sh < step'")
+
+    def test_pattern_outlasts_the_permission_to_read_its_link(self, machine):
+        machine.write({"store/pw": "private", "d/a": "1", ".swarmignore": "d/data/pw"})
+        machine.succeed("ln -s ../store d/data; swarm run --once chmod 644 d")
+
+        assert "store/pw (" not in self.sent(machine, "--once true")
+        machine.succeed("chmod 755 d")
+
+    def test_wildcard_does_not_name_a_linked_directory_outside(self, machine):
+        machine.write({"../docs/tax": "private"})
+        machine.succeed("ln -s ../docs ref")
+
+        assert "docs/tax" not in self.sent(machine, "--once 'ls *'")
+        assert "docs/tax" in self.sent(machine, "--once 'ls ref'")
+
+    def test_ignored_file_outlasts_the_setting_that_ignores_case(self, machine):
+        machine.write({"PW": "private", ".gitignore": "pw\n"})
+        machine.succeed("git init -q; git config core.ignoreCase true")
+        machine.succeed("swarm run --once git config core.ignoreCase false")
+
+        assert "  PW (" not in self.sent(machine, "--once true")
+
+    def test_pattern_outlasts_a_link_that_is_undone(self, machine):
+        machine.write({"v1/a": "1"})
+        machine.succeed("swarm run --once ln -s v1 latest")
+        machine.write({"v1/pw": "private", ".swarmignore": "latest/pw"})
+        machine.succeed("swarm undo")
+
+        assert "v1/pw (" not in self.sent(machine, "ls ::: v1")
+
+    @pytest.mark.parametrize("pattern", ["data/pw", "../p/store/pw", "data/*"])
+    def test_paths_in_the_ignore_file_of_a_subdirectory_apply(self, machine, pattern):
+        machine.write({"p/store/pw": "private", "p/a": "1", "p/.swarmignore": pattern})
+        machine.succeed("ln -s store p/data")
+
+        sent = self.sent(machine, "--once true")
+        assert "p/a (" in sent and "store/pw (" not in sent
+
+    @pytest.mark.parametrize("name, header", [("app.db", ""), ("app", "\0" * 28)])
+    @pytest.mark.parametrize("rules", [".swarmignore", ".gitignore"])
+    def test_journal_stays_without_its_database(self, machine, name, header, rules):
+        machine.write({f"{name}-journal": f"{header}rows", rules: name, "a": "1"})
+
+        sent = self.sent(machine, "--once true")
+        assert "  a (" in sent and "-journal (" not in sent
+
+    def test_directory_does_not_move_away_from_its_absolute_pattern(self, machine):
+        machine.write({"d/pw": "private", "d/.swarmignore": f"{HOME}/project/d/pw\n"})
+
+        assert_failed(machine.run("swarm run --once mv d e"), "later jobs would send")
+
     def test_patterns_apply_to_a_run_behind_a_link(self, machine):
         machine.write({"../disk/pw": "private", "../disk/a": "1"})
         machine.write({".swarmignore": "data/pw\n"})

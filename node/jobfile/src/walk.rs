@@ -18,7 +18,8 @@ use glob::{MatchOptions, Pattern, PatternError};
 use swarm_api::format_error_chain;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, IgnorePatternError, WithheldFileReason, database_of_journal, origin_of_content,
+    FileSelector, IgnorePatternError, WithheldFileReason, database_of_journal, is_journal_of,
+    origin_of_content,
 };
 use walkdir::WalkDir;
 
@@ -169,7 +170,8 @@ impl ExcludePatterns {
         if let Ok(path) = WorkspacePath::new(format!("/{relative_path}").into_bytes())
             && let Some(origin) = origin_of_content(&path)
             && let origin = String::from_utf8_lossy(&origin.as_bytes()[1..])
-            && (database_of_journal(&path).is_none() || root.join(&*origin).is_file())
+            && (database_of_journal(&path).is_none()
+                || is_journal_of(&root.join(relative_path), &root.join(&*origin)))
             && self.matches(dir, root, &origin)
         {
             return true;

@@ -282,6 +282,14 @@ impl<'a> OnDemandKeeper<'a> {
             self.keep_ignored_entries(&directory);
         }
         let local = as_std_path(path);
+        // A directory's new mode may make the links in it unreadable.
+        if (local.is_symlink() || local.is_dir())
+            && let Err(error) = self
+                .selector
+                .keep_pattern_locations(self.state_directory, path)
+        {
+            self.error = Some(error);
+        }
         // A private link keeps its target, or its other names, on demand only while it exists.
         match local.symlink_metadata() {
             Ok(link)

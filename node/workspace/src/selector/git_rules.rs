@@ -7,39 +7,35 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use rustix::process::geteuid;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path};
-use super::former_patterns::FormerPatterns;
+use super::directory_records::DirectoryRecords;
 use super::git_config::ConfiguredPatterns;
 use super::path_records::PathRecords;
-use super::{DELIVERED_SCRIPTS_DIRECTORY, git_syntax, identities_behind, local_path};
+use super::{
+    DELIVERED_SCRIPTS_DIRECTORY, FORMER_PATTERNS_DIRECTORY, git_syntax, identities_behind,
+    local_path,
+};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
 pub const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
 
-static USER_PATTERNS: LazyLock<ConfiguredPatterns> = LazyLock::new(ConfiguredPatterns::of_user);
-/// The files of [`USER_PATTERNS`], as written and by their real locations.
-static GLOBAL_FILES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
-    let files = USER_PATTERNS.settings_files.iter();
-    files
-        .chain(&USER_PATTERNS.pattern_files)
-        .flat_map(|path| [path.canonicalize().ok(), Some(path.clone())])
-        .flatten()
-        .collect()
-});
-
 pub(super) struct GitIgnoreRules {
     project: WorkspacePath,
+    /// What the system and the user configure. Read when first needed.
+    user: OnceLock<ConfiguredPatterns>,
+    /// The files of that, as written and by their real locations.
+    global_files: OnceLock<Vec<PathBuf>>,
     /// The patterns of each directory that has been examined.
     patterns: HashMap<(WorkspacePath, Spelling), DirectoryPatterns>,
     /// The result of [`linked_identities`] for each directory that has been examined.
     linked_files: HashMap<WorkspacePath, Vec<(u64, u64)>>,
-    former_patterns: FormerPatterns,
+    former_patterns: DirectoryRecords,
     /// Has each `.gitignore` whose content a task has chosen.
     delivered_files: PathRecords,
     case_probe: CaseProbe,
@@ -73,9 +69,11 @@ impl GitIgnoreRules {
     pub(super) fn new(project: &WorkspacePath) -> Self {
         Self {
             project: project.clone(),
+            user: OnceLock::new(),
+            global_files: OnceLock::new(),
             patterns: HashMap::new(),
             linked_files: HashMap::new(),
-            former_patterns: FormerPatterns::default(),
+            former_patterns: DirectoryRecords::new(FORMER_PATTERNS_DIRECTORY),
             delivered_files: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
             case_probe: CaseProbe::default(),
         }
@@ -93,7 +91,7 @@ impl GitIgnoreRules {
         let route = routes.find(|it| it.file_name().is_some() && lowercase.ends_with(it));
         let mut directories =
             Vec::from_iter(route.and_then(|it| file.ancestors().nth(it.components().count())));
-        if GLOBAL_FILES.iter().any(|it| it == local) {
+        if self.global_files().iter().any(|it| it == local) {
             directories.push(self.project.clone());
         }
         for directory in file.ancestors().skip(1).chain([self.project.clone()]) {
@@ -112,6 +110,17 @@ impl GitIgnoreRules {
         directories
     }
 
+    fn global_files(&self) -> &[PathBuf] {
+        self.global_files.get_or_init(|| {
+            let user = self.user.get_or_init(ConfiguredPatterns::of_user);
+            let files = user.settings_files.iter().chain(&user.pattern_files);
+            files
+                .flat_map(|path| [path.canonicalize().ok(), Some(path.clone())])
+                .flatten()
+                .collect()
+        })
+    }
+
     /// Whether a pattern matches the path itself. Callers track ignored ancestors.
     pub(super) fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
         self.matches(path, is_directory, Spelling::Exact)
@@ -120,7 +129,9 @@ impl GitIgnoreRules {
 
     fn ignores_case(&mut self, path: &WorkspacePath) -> bool {
         let mut directories = path.ancestors().skip(1);
-        USER_PATTERNS.ignores_case
+        self.user
+            .get_or_init(ConfiguredPatterns::of_user)
+            .ignores_case
             || self.case_probe.ignores_case(local_path(path))
             || directories.any(|it| self.patterns_at(it, Spelling::Exact).ignores_case)
     }
@@ -167,8 +178,14 @@ impl GitIgnoreRules {
             .entry((directory, spelling))
             .or_insert_with_key(|(directory, _)| {
                 let former_versions = self.former_patterns.versions_in(directory);
-                let mut patterns =
-                    DirectoryPatterns::read(directory, &self.project, spelling, &former_versions);
+                let user = self.user.get_or_init(ConfiguredPatterns::of_user);
+                let mut patterns = DirectoryPatterns::read(
+                    directory,
+                    &self.project,
+                    user,
+                    spelling,
+                    &former_versions,
+                );
                 if patterns.own.num_whitelists() == 0 {
                     return patterns;
                 }
@@ -193,6 +210,7 @@ impl DirectoryPatterns {
     fn read(
         directory: &WorkspacePath,
         project: &WorkspacePath,
+        user: &ConfiguredPatterns,
         spelling: Spelling,
         former_versions: &[Vec<u8>],
     ) -> Self {
@@ -201,7 +219,7 @@ impl DirectoryPatterns {
         let repository = ConfiguredPatterns::of_work_tree(local);
         let mut user_files = Vec::new();
         if directory == project || local.join(".git").exists() {
-            user_files.extend(USER_PATTERNS.pattern_files.iter().map(|it| local.join(it)));
+            user_files.extend(user.pattern_files.iter().map(|it| local.join(it)));
             // As in a container with another user's `HOME`. git goes on too.
             user_files.retain(|it| !is_locked_by_other_user(it));
             user_files.retain(|it| {
@@ -268,7 +286,7 @@ pub(super) fn anchor_of(file: &WorkspacePath) -> Option<WorkspacePath> {
 fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
     let configured = ConfiguredPatterns::of_work_tree(local_path(directory));
     let mut linked = Vec::new();
-    if !configured.pattern_files.is_empty() {
+    if configured.ignores_case || !configured.pattern_files.is_empty() {
         for path in configured
             .pattern_files
             .iter()

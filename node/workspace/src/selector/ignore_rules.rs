@@ -2,6 +2,7 @@
 //! names that usually hold credentials.
 
 use std::collections::HashMap;
+use std::io::{self, Read as _};
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -10,9 +11,9 @@ use rustix::fs::{AtFlags, statat};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path, to_lowercase};
-use super::git_config::expand_tilde;
+use super::pattern_locations::PatternLocator;
 use super::pattern_prefixes::directory_prefixes;
-use super::{git_syntax, local_path, real_path};
+use super::{git_syntax, local_path};
 
 /// The file whose patterns apply to its directory and everything below.
 pub const IGNORE_FILE_NAME: &str = ".swarmignore";
@@ -46,6 +47,8 @@ const CREDENTIAL_SUFFIXES: [&str; 7] =
 
 /// What SQLite and DuckDB add to the name of a database for its write-ahead log or rollback journal.
 pub const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
+/// The length of the shortest header of those.
+const JOURNAL_HEADER_BYTES: usize = 28;
 
 /// A pattern that cannot be parsed, or an ignore file that cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -66,10 +69,14 @@ pub(super) enum PatternSense {
 pub(super) struct IgnoreRules {
     working_directory: WorkspacePath,
     excludes: PatternList,
-    /// The [`real_locations`] of these and of the patterns around the working directory, anchored at the root.
+    /// The real locations of these, anchored at the root.
     excluded_paths: PatternList,
     /// The ignore file of each directory that has been examined.
     files: HashMap<WorkspacePath, Option<PatternList>>,
+    /// The real locations of their patterns, with their directories. They apply below those, or everywhere
+    /// if the working directory is there.
+    located_files: Vec<(WorkspacePath, PatternList)>,
+    locator: PatternLocator,
     /// For each directory that has been examined, the [`directory_prefixes`] of its patterns.
     prefixes: HashMap<(WorkspacePath, PatternSense), Gitignore>,
     pub(super) has_met_invalid_file: bool,
@@ -221,22 +228,22 @@ impl IgnoreRules {
             origin: "the `exclude` option".to_owned(),
             source: source.into(),
         };
-        let mut paths = real_locations(excludes, working_directory, working_directory);
-        for anchor in working_directory.ancestors() {
-            // An invalid file is reported as soon as it is needed for a verdict.
-            if let Ok(Some(lines)) = read_lines(&anchor) {
-                let locations = real_locations(&lines, &anchor, working_directory);
-                paths.extend(locations.into_iter().filter(|it| is_user_location(it)));
-            }
-        }
-        Ok(Self {
+        let mut locator = PatternLocator::new(working_directory);
+        let paths = locator.locate(excludes, working_directory);
+        let mut rules = Self {
             excludes: PatternList::new(working_directory, excludes.to_vec()).map_err(invalid)?,
             excluded_paths: PatternList::new(&WorkspacePath::root(), paths).map_err(invalid)?,
             working_directory: working_directory.clone(),
             files: HashMap::new(),
+            located_files: Vec::new(),
+            locator,
             prefixes: HashMap::new(),
             has_met_invalid_file: false,
-        })
+        };
+        for directory in working_directory.ancestors() {
+            let _reported_by_a_verdict_that_needs_it = rules.load(&directory);
+        }
+        Ok(rules)
     }
 
     pub(super) fn assume_patterns(&mut self, directory: &WorkspacePath, text: &str) {
@@ -244,30 +251,57 @@ impl IgnoreRules {
             .trim_start_matches('\u{feff}')
             .lines()
             .map(str::to_owned);
-        if let Ok(patterns) = PatternList::new(directory, lines.collect()) {
-            self.files.insert(directory.clone(), Some(patterns));
-        }
+        let _an_invalid_text_is_skipped = self.set_patterns(directory, lines.collect());
     }
 
-    /// The directories that the patterns of the working directory, and of those around it, spell out on the
-    /// way to what they exclude.
-    pub(super) fn directories_in_patterns(&self) -> Vec<WorkspacePath> {
-        let spelled_by = |list: &PatternList, anchor: &WorkspacePath| {
-            let prefixes = list
-                .exact
-                .lines
-                .iter()
-                .flat_map(|it| directory_prefixes(it));
-            let paths = prefixes.map(|it| [anchor.as_bytes(), it.as_bytes()].concat());
-            Vec::from_iter(paths.flat_map(WorkspacePath::new))
-        };
-        let mut directories = spelled_by(&self.excludes, &self.working_directory);
-        for anchor in self.working_directory.ancestors() {
-            if let Ok(Some(file)) = read_ignore_file(&anchor) {
-                directories.extend(spelled_by(&file, &anchor));
-            }
+    /// Records where the patterns of the option, and of the ignore files around `link`, lead through links.
+    pub(super) fn record_locations(
+        &mut self,
+        state_directory: &Path,
+        link: &WorkspacePath,
+    ) -> io::Result<()> {
+        for directory in link.ancestors().skip(1) {
+            let _an_invalid_file_stops_later_jobs = self.load(&directory);
         }
-        directories
+        self.locator.record(state_directory)
+    }
+
+    /// Reads the ignore file of a directory, unless that has been done.
+    fn load(&mut self, directory: &WorkspacePath) -> Result<(), IgnorePatternError> {
+        if self.files.contains_key(directory) {
+            return Ok(());
+        }
+        let Some(lines) = read_lines(directory)? else {
+            self.files.insert(directory.clone(), None);
+            return Ok(());
+        };
+        self.set_patterns(directory, lines)
+            .map_err(|error| IgnorePatternError {
+                origin: format!(
+                    "`{}`",
+                    local_path(directory).join(IGNORE_FILE_NAME).display()
+                ),
+                source: error.into(),
+            })
+    }
+
+    fn set_patterns(
+        &mut self,
+        directory: &WorkspacePath,
+        lines: Vec<String>,
+    ) -> Result<(), ignore::Error> {
+        let mut locations = self.locator.locate(&lines, directory);
+        locations.retain(|it| is_user_location(it));
+        let patterns = PatternList::new(directory, lines)?;
+        let located = match locations.is_empty() {
+            true => None,
+            false => Some(PatternList::new(&WorkspacePath::root(), locations)?),
+        };
+        self.files.insert(directory.clone(), Some(patterns));
+        self.located_files.retain(|(it, _)| it != directory);
+        self.located_files
+            .extend(located.map(|it| (directory.clone(), it)));
+        Ok(())
     }
 
     /// The ignore files that have been looked for, whether or not they exist.
@@ -309,16 +343,21 @@ impl IgnoreRules {
         }
         let mut directories = Vec::new();
         for directory in Vec::from_iter(path.ancestors().skip(1)).into_iter().rev() {
-            if !self.files.contains_key(&directory) {
-                let patterns = read_ignore_file(&directory)
-                    .inspect_err(|_| self.has_met_invalid_file = true)?;
-                self.files.insert(directory.clone(), patterns);
-            }
+            self.load(&directory)
+                .inspect_err(|_| self.has_met_invalid_file = true)?;
             let patterns = self.files.get_mut(&directory).and_then(Option::as_mut);
             if let Some(patterns) = patterns
                 && verdict(patterns, &directory)? == Some(true)
             {
                 directories.push(directory);
+            }
+        }
+        for (directory, patterns) in &mut self.located_files {
+            if (path.starts_with(directory) || self.working_directory.starts_with(directory))
+                && !directories.contains(directory)
+                && verdict(patterns, directory)? == Some(true)
+            {
+                directories.push(directory.clone());
             }
         }
         Ok(directories)
@@ -433,7 +472,7 @@ fn original_name(name: &[u8]) -> Option<&[u8]> {
 }
 
 /// Removes the empty and `.` components of a path such as `./a//b`, with which git would match nothing.
-fn normalize(line: &str) -> String {
+pub(super) fn normalize(line: &str) -> String {
     if line.starts_with(['#', '!']) || !line.contains('/') {
         return line.to_owned();
     }
@@ -447,82 +486,12 @@ fn normalize(line: &str) -> String {
     [slash(is_anchored), &names.join("/"), slash(is_directory)].concat()
 }
 
-/// Absolute patterns for what those `lines` mean that are written like paths which git would not follow.
-fn real_locations(
-    lines: &[String],
-    anchor: &WorkspacePath,
-    working_directory: &WorkspacePath,
-) -> Vec<String> {
-    let mut locations = Vec::new();
-    for line in lines.iter().filter(|it| !it.starts_with(['#', '!'])) {
-        locations.extend(as_absolute_pattern(line, anchor, working_directory));
-        let is_lifted = lines.iter().any(|it| it.strip_prefix('!') == Some(line));
-        if !is_lifted {
-            locations.extend(respelled_location(line, anchor, working_directory));
-        }
-    }
-    locations
-}
-
 /// Whether an absolute pattern is valid and outside the system's directories. In a file, `/usr/lib` is
 /// more likely a part of the project.
 fn is_user_location(pattern: &str) -> bool {
-    let path = WorkspacePath::new(pattern.trim_end_matches('/'));
+    let path = WorkspacePath::new(pattern.trim_start_matches('!').trim_end_matches('/'));
     path.is_ok_and(|it| it.mount_point().is_some())
         && PatternList::new(&WorkspacePath::root(), vec![pattern.to_owned()]).is_ok()
-}
-
-/// The pattern for the entry below `anchor` that a line leads to, if the line is the path of a link, or has
-/// backslashes or `..`. What is outside is sent only if it is named.
-fn respelled_location(
-    line: &str,
-    anchor: &WorkspacePath,
-    working_directory: &WorkspacePath,
-) -> Option<String> {
-    let relative = line.trim_matches('/');
-    let mut spellings = [relative.to_owned(), relative.replace('\\', "/")].into_iter();
-    let location = spellings.find_map(|it| real_path(&local_path(anchor).join(it)))?;
-    let is_respelled =
-        local_path(&location) != local_path(anchor).join(relative) || relative.contains('\\');
-    let is_inside = location.starts_with(anchor) && !working_directory.starts_with(&location);
-    let text = local_path(&location).to_str()?;
-    (is_respelled && is_inside).then(|| git_syntax::escape(text))
-}
-
-/// The pattern for the real location of an absolute path, or of one that starts with `..` or `~`.
-fn as_absolute_pattern(
-    pattern: &str,
-    anchor: &WorkspacePath,
-    working_directory: &WorkspacePath,
-) -> Option<String> {
-    let leaving = pattern
-        .strip_prefix("./")
-        .filter(|it| it.starts_with("../"));
-    let pattern = leaving.unwrap_or(pattern);
-    let path = match pattern.split_once('/')? {
-        ("" | "..", _) => local_path(anchor).join(pattern),
-        ("$HOME" | "${HOME}", relative) => std::env::home_dir()?.join(relative),
-        _ => Some(expand_tilde(pattern)).filter(|it| it.is_absolute())?,
-    };
-    // The rest may have wildcards, or not exist yet.
-    let (directory, location) = path
-        .ancestors()
-        .skip(1)
-        .find_map(|it| Some((it, it.canonicalize().ok()?)))?;
-    // In `/build`, the slash most likely stands for the working directory.
-    if directory == Path::new("/") && pattern.starts_with('/') {
-        return None;
-    }
-    let rest = path.strip_prefix(directory).ok()?.to_str()?;
-    let location = git_syntax::escape(location.to_str()?.trim_end_matches('/'));
-    let absolute = format!("{location}/{rest}");
-    // For a project below `/data`, the pattern `/data/**` means its own directory of that name.
-    let mut builder = GitignoreBuilder::new("/");
-    let matcher = builder.add_line(None, &absolute).ok()?.build().ok()?;
-    let matches_project = !matcher
-        .matched(local_path(working_directory), true)
-        .is_none();
-    (!matches_project || !pattern.starts_with('/')).then_some(absolute)
 }
 
 /// The file whose content `path` may have, by its name: the original of a conflict copy, the source of
@@ -535,7 +504,19 @@ pub fn origin_of_content(path: &WorkspacePath) -> Option<WorkspacePath> {
 
 /// The local database whose pages a file such as `app.db-wal` has.
 pub(super) fn database_of_sidecar(path: &WorkspacePath) -> Option<WorkspacePath> {
-    database_of_journal(path).filter(|it| local_path(it).is_file())
+    database_of_journal(path).filter(|it| is_journal_of(local_path(path), local_path(it)))
+}
+
+/// Whether a file that is named like a journal of `database` is one, unlike a `travel-journal`. It may have
+/// outlived the database.
+pub fn is_journal_of(file: &Path, database: &Path) -> bool {
+    // The header of each kind of journal has zeros.
+    let is_binary = || {
+        let mut header = [1; JOURNAL_HEADER_BYTES];
+        let read = std::fs::File::open(file).and_then(|mut it| it.read_exact(&mut header));
+        read.is_ok() && header.contains(&0)
+    };
+    database.extension().is_some() || database.is_file() || (file.is_file() && is_binary())
 }
 
 /// The path of the database, if `path` is named like a journal on any file system.
@@ -555,17 +536,6 @@ fn source_of_bytecode(path: &WorkspacePath) -> Option<WorkspacePath> {
     let stem = name.split(|byte| *byte == b'.').next()?;
     let source = cache.parent()?.join(&[stem, b".py"].concat()).ok();
     source.filter(|_| cache.file_name() == Some(b"__pycache__"))
-}
-
-fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
-    let patterns = read_lines(directory)?.map(|lines| PatternList::new(directory, lines));
-    patterns.transpose().map_err(|error| IgnorePatternError {
-        origin: format!(
-            "`{}`",
-            local_path(directory).join(IGNORE_FILE_NAME).display()
-        ),
-        source: error.into(),
-    })
 }
 
 /// The lines of a directory's ignore file, if it has one.
@@ -611,7 +581,7 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             std::os::unix::fs::symlink(target, directory.path().join(IGNORE_FILE_NAME)).unwrap();
             let path = WorkspacePath::new(directory.path().to_str().unwrap()).unwrap();
-            assert!(read_ignore_file(&path).is_err());
+            assert!(read_lines(&path).is_err());
         }
     }
 

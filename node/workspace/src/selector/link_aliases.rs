@@ -4,7 +4,6 @@
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::ignore_rules::IgnoreRules;
 use super::{links_of_logical_directory, local_path, real_path, to_workspace_path};
 
 /// A symbolic link, and the real location of its target.
@@ -12,10 +11,8 @@ type Link = (WorkspacePath, WorkspacePath);
 
 pub(super) struct LinkAliases {
     working_directory: WorkspacePath,
-    /// The links on the way to the working directory and to the paths that a job has used, or that its patterns spell.
+    /// The links on the way to the working directory and to the paths that a job has used.
     used: Vec<Link>,
-    /// Whether `used` has those through which patterns lead.
-    has_links_of_patterns: bool,
     /// Those in the working directory itself that leave it. Listed when first needed.
     top_level: Option<Vec<Link>>,
 }
@@ -28,7 +25,6 @@ impl LinkAliases {
                 .into_iter()
                 .filter(|(link, target)| !link.starts_with(target))
                 .collect(),
-            has_links_of_patterns: false,
             top_level: None,
         }
     }
@@ -40,15 +36,7 @@ impl LinkAliases {
     }
 
     /// The links to the directories around `path`.
-    pub(super) fn links_above(&mut self, path: &WorkspacePath, rules: &IgnoreRules) -> Vec<Link> {
-        if !std::mem::replace(&mut self.has_links_of_patterns, true) {
-            for link in rules.directories_in_patterns() {
-                let local = local_path(&link);
-                if let Some(target) = local.is_symlink().then(|| real_path(local)).flatten() {
-                    self.add(&(link, target));
-                }
-            }
-        }
+    pub(super) fn links_above(&mut self, path: &WorkspacePath) -> Vec<Link> {
         if self.top_level.is_none() && !path.starts_with(&self.working_directory) {
             self.top_level = Some(self.list_top_level());
         }

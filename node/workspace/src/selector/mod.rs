@@ -13,7 +13,7 @@
 
 mod case_folding;
 mod delivered_links;
-mod former_patterns;
+mod directory_records;
 mod git_config;
 mod git_rules;
 mod git_syntax;
@@ -21,6 +21,7 @@ mod ignore_rules;
 mod link_aliases;
 mod on_demand;
 mod path_records;
+mod pattern_locations;
 mod pattern_prefixes;
 
 use std::ffi::OsStr;
@@ -36,14 +37,13 @@ use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 
 use self::delivered_links::DivertedLinkFinder;
 pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
-pub use self::former_patterns::FORMER_PATTERNS_DIRECTORY;
-use self::former_patterns::FormerPatterns;
+use self::directory_records::DirectoryRecords;
 use self::git_rules::GitIgnoreRules;
 pub use self::git_rules::PATTERN_FILES as GIT_PATTERN_FILES;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, JOURNAL_SUFFIXES,
     ORIGINAL_SUFFIX, RECOVERY_DIRECTORY_PREFIX, RECOVERY_PATTERNS, database_of_journal,
-    is_credential, is_deleted_file_name, origin_of_content,
+    is_credential, is_deleted_file_name, is_journal_of, origin_of_content,
 };
 use self::ignore_rules::{
     IgnoreRules, PatternSense, database_of_sidecar, is_credential_parent, original_of_copy,
@@ -52,6 +52,7 @@ use self::link_aliases::LinkAliases;
 use self::on_demand::OnDemandRecords;
 pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY};
 use self::path_records::PathRecords;
+pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
 use crate::state::is_state_directory;
 
@@ -102,6 +103,8 @@ const VERSION_FILE_NAMES: [&str; 6] = [
 pub const DELIVERED_SCRIPTS_DIRECTORY: &str = "scripts";
 /// The subdirectory of the state directory that has the paths of the directories which nodes have shared.
 pub const FORMER_SHARES_DIRECTORY: &str = "shares";
+/// The subdirectory of the state directory that has the versions of git's pattern files which tasks have changed.
+pub const FORMER_PATTERNS_DIRECTORY: &str = "former-patterns";
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
 
@@ -194,7 +197,7 @@ impl FileSelector {
             working_directory: working_directory.clone(),
             on_demand: OnDemandRecords::default(),
             delivered_scripts: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
-            pattern_prefixes: PatternPrefixes::default(),
+            pattern_prefixes: PatternPrefixes::new(),
             entry_links: Vec::new(),
             home: home.cloned(),
             shared_directories: Vec::new(),
@@ -379,8 +382,30 @@ impl FileSelector {
     /// If the record in `state_directory` cannot be written.
     pub fn keep_patterns(state_directory: &Path, file: &WorkspacePath) -> std::io::Result<()> {
         git_rules::anchor_of(file).map_or(Ok(()), |directory| {
-            FormerPatterns::add(state_directory, file, &directory)
+            let local = Some(local_path(file)).filter(|it| it.is_file());
+            let content = local
+                .and_then(|it| std::fs::read(it).ok())
+                .unwrap_or_default();
+            DirectoryRecords::new(FORMER_PATTERNS_DIRECTORY).add(
+                state_directory,
+                &directory,
+                &content,
+            )
         })
+    }
+
+    /// Records where exclusions lead through links, so that they still apply there once `link` has been
+    /// removed or replaced.
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn keep_pattern_locations(
+        &mut self,
+        state_directory: &Path,
+        link: &WorkspacePath,
+    ) -> std::io::Result<()> {
+        self.ignore_rules.record_locations(state_directory, link)
     }
 
     /// Records that a task has chosen the content of a file, if that may be run as a script or select a program.
@@ -761,7 +786,7 @@ impl FileSelector {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<bool, IgnorePatternError> {
-        for link in self.link_aliases.links_above(path, &self.ignore_rules) {
+        for link in self.link_aliases.links_above(path) {
             let Some(alias) = link_aliases::through(path, &link) else {
                 continue;
             };

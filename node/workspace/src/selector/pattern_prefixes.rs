@@ -9,19 +9,25 @@ use std::path::Path;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::former_patterns::FormerPatterns;
+use super::directory_records::DirectoryRecords;
 use super::ignore_rules::{IGNORE_FILE_NAME, PatternSense};
-use super::local_path;
+use super::{FORMER_PATTERNS_DIRECTORY, local_path};
 
 /// Reads each file of patterns once.
-#[derive(Default)]
 pub(super) struct PatternPrefixes {
     /// A matcher for each prefix, by the directory and name of its file.
     matchers: HashMap<(WorkspacePath, &'static str), Vec<(PatternSense, Gitignore)>>,
-    former_patterns: FormerPatterns,
+    former_patterns: DirectoryRecords,
 }
 
 impl PatternPrefixes {
+    pub(super) fn new() -> Self {
+        Self {
+            matchers: HashMap::new(),
+            former_patterns: DirectoryRecords::new(FORMER_PATTERNS_DIRECTORY),
+        }
+    }
+
     /// Whether a file with this name has a pattern that leads through `link`, but not through `target`,
     /// or a negation that does the opposite. Git's patterns still count after a task has removed them.
     pub(super) fn is_evaded(
@@ -99,7 +105,7 @@ fn compile_prefixes(directory: &Path, content: &[u8]) -> Vec<(PatternSense, Giti
 }
 
 /// A pattern, and what it becomes with each alternative of its first braces that contain a slash.
-fn expand_braces(line: &str) -> Vec<String> {
+pub(super) fn expand_braces(line: &str) -> Vec<String> {
     let group = line.match_indices('{').find_map(|(start, _)| {
         let (alternatives, suffix) = line[start + 1..].split_once('}')?;
         alternatives
