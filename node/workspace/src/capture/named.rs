@@ -474,7 +474,18 @@ impl WorkspacePlanner<'_> {
             uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             return Ok(());
         }
-        self.add_path(base, text, role, uses)
+        // The user has named neither the link nor what is behind it, so tasks have to ask for those files.
+        let is_linked_outside = self.resolve_after_cd(base, text).is_some_and(|it| {
+            it.is_directory()
+                && !self.selector.is_in_project(&it.path)
+                && it
+                    .link
+                    .is_some_and(|link| self.selector.is_in_project(&link))
+        });
+        match is_linked_outside {
+            true => self.add_path(base, text, WordRole::OutputDirectory, uses),
+            false => self.add_path(base, text, role, uses),
+        }
     }
 
     /// Adds text that may or may not be meant as a path. What is withheld becomes a placeholder.
