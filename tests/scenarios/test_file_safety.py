@@ -4614,6 +4614,13 @@ class TestOtherDestinations:
             self.deliver(machine, f"'sh -s {{}} < step' ::: {path}"), "refused"
         )
 
+    def test_replaced_link_is_reported_in_the_project_itself(self, machine):
+        machine.write({"../private/a": "1", "step": "rm data; mkdir data"})
+        machine.succeed("ln -s ../private data")
+        job = machine.detach("--once 'sh < step'")
+
+        assert "replaced `data`" in machine.succeed(f"swarm attach {job} --to .").stderr
+
     def test_private_directory_is_not_opened_to_other_users(self, machine):
         machine.succeed("mkdir -p .aws ../other; mkdir -m 700 ../other/.aws")
 

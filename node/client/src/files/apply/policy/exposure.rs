@@ -359,12 +359,16 @@ impl ResultPolicy<'_> {
 
     /// Whether what the user saves at or below a changed path would be sent, unlike before: an excluded
     /// directory has become a file, or a link out of the project something else.
-    pub(super) fn replaces_private_entry(&mut self, change: &FileChange) -> bool {
+    pub(super) fn replaces_private_entry(
+        &mut self,
+        change: &FileChange,
+        local: &WorkspacePath,
+    ) -> bool {
         let path = &change.path;
         let Some(entry) = self
             .manifest
             .entry(self.task, path)
-            .filter(|_| !self.is_redirected)
+            .filter(|_| local == path)
         else {
             return false;
         };
@@ -731,9 +735,12 @@ impl ResultPolicy<'_> {
                 .iter()
                 .all(|named| self.is_withheld(&new_path, is_directory, Some(named)));
         }
-        lost_anchors
-            .iter()
-            .all(|old| moved(old).is_some_and(|new| self.moves_ignore_file(old, &new)))
+        // A pattern with an absolute path, or one through a link, may not match there.
+        let has_moved_rules = self.has_moved_rules;
+        let still_matches = |new: &WorkspacePath| !has_moved_rules || new_anchors.contains(new);
+        lost_anchors.iter().all(|old| {
+            moved(old).is_some_and(|new| self.moves_ignore_file(old, &new) && still_matches(&new))
+        })
     }
 
     /// Applies the ignore files that the result moves at their new paths too. Returns whether there are any.
@@ -752,7 +759,8 @@ impl ResultPolicy<'_> {
                 selector.assume_patterns(directory, text);
             }
         }
-        !moved.is_empty()
+        self.has_moved_rules = !moved.is_empty();
+        self.has_moved_rules
     }
 
     /// Whether the ignore file of the directory `old` arrives in `new`.

@@ -71,6 +71,8 @@ struct ResultPolicy<'a> {
     excludes: &'a [String],
     /// Created when a change needs it.
     selector: Option<FileSelector>,
+    /// Whether the selector applies the ignore files that the result moves at their new paths.
+    has_moved_rules: bool,
     approved_links: Vec<ApprovedLink>,
 }
 
@@ -178,6 +180,7 @@ impl ChangeApplier {
             is_redirected: !self.layout.is_in_place() || result.subdirectory.is_some(),
             excludes: &[],
             selector: None,
+            has_moved_rules: false,
             approved_links: Vec::new(),
         };
         let mut warnings = Vec::new();
@@ -197,7 +200,7 @@ impl ChangeApplier {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!("a task has changed or removed `{path}`, so later jobs may send what it excluded"));
             }
-            if policy.replaces_private_entry(change.change) {
+            if policy.replaces_private_entry(change.change, &change.target) {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!(
                     "a task has replaced `{path}`, so later jobs may send what you save there"
@@ -230,6 +233,7 @@ impl ChangeApplier {
         }
         if !manifest.excludes.is_empty() {
             (policy.excludes, policy.selector) = (&manifest.excludes, None);
+            policy.has_moved_rules = false;
             check_again(&mut policy)?;
         }
         self.warnings.append(&mut warnings);
