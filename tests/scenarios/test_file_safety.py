@@ -2234,6 +2234,14 @@ class TestLaterRuns:
         assert_failed(run, "a task may have written its name")
 
     @pytest.mark.full
+    def test_download_adds_nothing_to_a_bare_repository(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["touch", "shallow"]\n'
+        machine.write({"job.toml": job})
+        machine.succeed("git init -q --bare t")
+
+        run = machine.run("swarm submit job.toml --get .")
+        assert_failed(run, "existing repository")
+
     def test_download_adds_no_hook_to_an_existing_repository(self, machine):
         plant = "mkdir -p .git/hooks; echo exit > .git/hooks/pre-commit"
         job = f'name = "j"\n[task.t]\ncommand = ["sh", "-c", "{plant}"]\n'
@@ -4394,6 +4402,26 @@ class TestPlantedJournals:
         assert os.listdir(machine.path("t")) == ["db"]
 
         assert_succeeded(self.download(machine, "cp /in/hot own-wal; echo > own"))
+
+    @pytest.mark.parametrize("option", ["", "--force"])
+    def test_download_adds_no_journal_to_an_equal_database(self, machine, option):
+        self.download(machine, "echo rows > db; cp /in/hot db-wal")
+
+        assert_failed(machine.run(f"swarm get @last . {option}"), "existing database")
+        assert os.listdir(machine.path("t")) == ["db"]
+
+    def test_downloaded_database_does_not_consume_a_journal(self, machine):
+        machine.write({"t/work.wal": "mine\n"})
+        assert_failed(self.download(machine, "echo checksumDUCK > work"), "its journal")
+
+        machine.succeed("swarm get @last . --force && test ! -e t/work.wal")
+        machine.succeed("rm t/work; swarm undo")
+        assert machine.read("t/work.wal") == "mine\n"
+
+    def test_database_is_not_moved_to_a_log_without_a_signature(self, machine):
+        machine.write({"a": "checksumDUCK", "b.wal": "planted"})
+
+        assert_failed(self.run_script(machine, "mv a b"), "corrupt a database")
 
     def test_download_names_no_file_for_deletion(self, machine):
         run = self.download(machine, "head -c 8 /in/hot | cat /in/hot - > own-journal")

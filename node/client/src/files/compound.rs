@@ -21,15 +21,20 @@ const DUCKDB_SIGNATURE_OFFSET: u64 = 8;
 /// The entries by which git recognizes a bare repository.
 const BARE_REPOSITORY_ENTRIES: [&str; 3] = ["HEAD", "objects", "refs"];
 
-/// The database if `path` is named like a journal, and otherwise the paths that its journals would have.
+/// The database if `path` is named like a journal, and its own [`journals_of`]: a database may have such a name too.
 pub(super) fn database_companions(path: &WorkspacePath) -> Vec<WorkspacePath> {
-    match database_of_journal(path) {
-        Some(database) => vec![database],
-        None => JOURNAL_SUFFIXES
-            .iter()
-            .flat_map(|suffix| WorkspacePath::new([path.as_bytes(), suffix].concat()))
-            .collect(),
-    }
+    database_of_journal(path)
+        .into_iter()
+        .chain(journals_of(path))
+        .collect()
+}
+
+/// The paths that the journals of a database would have.
+pub(super) fn journals_of(database: &WorkspacePath) -> Vec<WorkspacePath> {
+    JOURNAL_SUFFIXES
+        .iter()
+        .flat_map(|suffix| WorkspacePath::new([database.as_bytes(), suffix].concat()))
+        .collect()
 }
 
 /// The path of SQLite's write-ahead log, if `path` is named like its index, which holds the locks.

@@ -6,7 +6,7 @@
 //! - Symbolic links in the directory are never followed, even if they point inside it.
 //! - A file gets its final name only when complete. Until then it is `.swarm-tmp-….part`, which the
 //!   next attempt resumes.
-//! - An existing file is overwritten only on request, and never if it has the patterns of an ignore file.
+//! - An existing file is replaced only on request, and then goes to the trash. One with the patterns of an ignore file never is.
 //!
 //! The caller verifies the file contents.
 
@@ -32,13 +32,17 @@ use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
 use super::apply::has_ignore_rules;
 use super::client_directories::{cache_locations, state_locations};
-use super::compound::{database_companions, database_of_journal, names_super_journal};
+use super::compound::{
+    database_of_journal, is_database, is_repository, journals_of, names_super_journal,
+};
 use super::destination::{create_destination, resolve_destination};
 use super::installations::{
     directory_claimed_by, environment_extended_by, environment_marked_by, installation_around,
     package_marked_by,
 };
 use super::on_demand::OnDemandKeeper;
+use super::replaced::ReplacedFiles;
+use super::trash::DeliveredJob;
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
@@ -52,10 +56,12 @@ pub(crate) struct DownloadDir {
     new_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
     /// Those of them that are recorded as a whole, for later jobs.
     recorded_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
-    /// The files in other directories that are known to have the job's content.
+    /// The files in other directories that this process has written.
     downloaded_files: Arc<Mutex<HashSet<WorkspacePath>>>,
     /// Where the client keeps its state and its cache, below this directory.
     client_directories: Arc<[WorkspacePath]>,
+    /// Set if existing files may be replaced.
+    replaced_files: Option<Arc<Mutex<ReplacedFiles>>>,
 }
 
 impl DownloadDir {
@@ -82,12 +88,31 @@ impl DownloadDir {
                 recorded_directories: Arc::default(),
                 downloaded_files: Arc::default(),
                 client_directories: client_directories.into(),
+                replaced_files: None,
                 tree,
                 root,
                 path: path.into(),
             })
         };
         open().map_err(|error| write_error(path, &error))
+    }
+
+    /// Lets the files of `job` replace existing ones, which go to the trash at `trash_root`.
+    pub(crate) fn replacing(
+        mut self,
+        job: DeliveredJob,
+        trash_root: PathBuf,
+    ) -> Result<Self, ApiError> {
+        let replaced = ReplacedFiles::new(trash_root, job, self.root.clone());
+        let replaced = replaced.map_err(|error| write_error(&self.path, &error))?;
+        self.replaced_files = Some(Arc::new(Mutex::new(replaced)));
+        Ok(self)
+    }
+
+    /// The warnings about the earlier runs that have given way in the trash.
+    pub(crate) fn take_warnings(&self) -> Vec<String> {
+        let replaced = self.replaced_files.as_ref();
+        replaced.map_or_else(Vec::new, |it| it.lock().take_warnings())
     }
 
     /// The directory's path as the user specified it.
@@ -126,6 +151,12 @@ pub(crate) struct DownloadTarget {
 }
 
 impl DownloadTarget {
+    /// Whether the file is named like a database's journal. It is accepted only after that database.
+    pub(crate) fn is_journal(&self) -> bool {
+        self.paths()
+            .is_ok_and(|(path, _)| database_of_journal(&path).is_some())
+    }
+
     /// Fails if the path is occupied by something of a different type or length.
     pub(crate) fn check_no_conflict(&self) -> Result<(), ApiError> {
         match self.existing() {
@@ -146,7 +177,6 @@ impl DownloadTarget {
             let read = file.and_then(|file| hasher.update_reader(file).map(drop));
             read.map_err(|error| self.write_error(&error))?;
             if hasher.finalize().as_bytes() == self.hash.as_bytes() {
-                self.note_downloaded();
                 return Ok(true);
             }
         }
@@ -238,15 +268,23 @@ impl DownloadTarget {
                     ));
                 }
             }
-            if let Err(refusal) = self.refuse_journal(&path, &partial, replace) {
+            if let Err(refusal) = self
+                .refuse_journal(&path, &partial)
+                .and_then(|()| self.clear_journals(&path, &partial, replace))
+            {
                 self.tree().remove_file(&partial)?;
                 return Err(refusal);
             }
             self.record_for_later_jobs(&path, mode & 0o111 != 0)?;
             self.note_downloaded();
-            match replace {
-                true => self.tree().replace(&partial, &path),
-                false => self.tree().rename(&partial, &path),
+            match old.zip(self.directory.replaced_files.as_ref()) {
+                Some((old, _)) if old.is_directory() => Err(io::ErrorKind::IsADirectory.into()),
+                Some((old, replaced)) => {
+                    replaced
+                        .lock()
+                        .replace(&mut self.tree(), (&partial, self.hash), (&path, old))
+                }
+                None => self.tree().rename(&partial, &path),
             }
         };
         finish().map_err(|error| match error.kind() {
@@ -414,27 +452,52 @@ impl DownloadTarget {
         }
     }
 
-    /// Fails if the next query would change another file because of the journal at `partial`. With `replace`,
-    /// the user accepts that for its database.
-    fn refuse_journal(
+    /// Takes the user's journals away from the path of the database at `partial`, whose next query would
+    /// consume them. Fails unless they may be replaced.
+    fn clear_journals(
         &self,
         path: &WorkspacePath,
         partial: &WorkspacePath,
         replace: bool,
     ) -> io::Result<()> {
+        if !is_database(partial) {
+            return Ok(());
+        }
+        let mut tree = self.tree();
+        for journal in journals_of(path) {
+            let status = tree.status(&journal).ok().flatten();
+            let Some(status) = status
+                .filter(|it| it.len > 0 && !it.is_directory() && !self.is_downloaded(&journal))
+            else {
+                continue;
+            };
+            match self.directory.replaced_files.as_ref().filter(|_| replace) {
+                Some(replaced) => replaced.lock().remove(&mut tree, &journal, status)?,
+                None => {
+                    return Err(io::Error::other(format!(
+                        "as a database, it would take the existing `{journal}` for its journal"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the next query would change another file because of the journal at `partial`.
+    fn refuse_journal(&self, path: &WorkspacePath, partial: &WorkspacePath) -> io::Result<()> {
         if names_super_journal(path, &[partial]) {
             return Err(io::Error::other(
                 "SQLite would delete the file that this journal names as its super-journal",
             ));
         }
         let is_users_own = |database: &WorkspacePath| {
-            let mut files = database_companions(database);
+            let mut files = journals_of(database);
             files.push(database.clone());
             files
                 .iter()
-                .any(|it| as_std_path(it).is_file() && !self.is_downloaded(it))
+                .any(|it| it != path && as_std_path(it).is_file() && !self.is_downloaded(it))
         };
-        match database_of_journal(path).filter(|it| !replace && self.len > 0 && is_users_own(it)) {
+        match database_of_journal(path).filter(|it| self.len > 0 && is_users_own(it)) {
             Some(database) => Err(io::Error::other(format!(
                 "as a journal, it would change the existing database `{database}`"
             ))),
@@ -472,8 +535,10 @@ impl DownloadTarget {
     fn refuse_git_file(&self, path: &WorkspacePath) -> io::Result<()> {
         // The file system may ignore case.
         let is_repository = |it: &WorkspacePath| {
-            it.file_name()
-                .is_some_and(|it| it.eq_ignore_ascii_case(b".git"))
+            let is_named = it
+                .file_name()
+                .is_some_and(|it| it.eq_ignore_ascii_case(b".git"));
+            is_named || (it.starts_with(&self.directory.root) && is_repository(it))
         };
         let is_users_own = |it: &WorkspacePath| {
             as_std_path(it).exists() && !self.directory.new_directories.lock().contains(it)
@@ -549,7 +614,14 @@ mod tests {
 
     impl DownloadDir {
         fn put(&self, path: &str, bytes: &[u8], replace: bool) -> Result<(), ApiError> {
-            let target = self.target(path, Hash::of(bytes), bytes.len() as u64);
+            let state = tempfile::tempdir().unwrap();
+            let job = DeliveredJob {
+                id: "job".to_owned(),
+                full_id: "job".to_owned(),
+                first_id: None,
+            };
+            let directory = self.clone().replacing(job, state.path().join("trash"))?;
+            let target = directory.target(path, Hash::of(bytes), bytes.len() as u64);
             if target.is_up_to_date(replace)? {
                 return Ok(());
             }

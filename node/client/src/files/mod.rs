@@ -2,7 +2,7 @@
 //!
 //! `apply` makes a task's changes to a workspace, and `download` adds whole files to a directory. Both
 //! reach the disk only through `tree`, write a temporary file first, and rename it once its content
-//! is verified. `trash` logs what `apply` does and keeps the originals, with which `undo` reverses it.
+//! is verified. `trash` logs what `apply` does and what `download` replaces, and keeps the originals, with which `undo` reverses it.
 
 pub mod apply;
 mod attributes;
@@ -15,6 +15,7 @@ mod fixture;
 mod frame;
 mod installations;
 mod on_demand;
+mod replaced;
 pub mod trash;
 mod tree;
 pub mod undo;

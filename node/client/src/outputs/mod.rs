@@ -27,7 +27,7 @@ use futures::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::Serialize;
 use swarm_api::display::{
-    format_bytes, {self},
+    format_bytes, short_hex, {self},
 };
 use swarm_api::view::{JobDetail, OutputFileListEntry, TaskRangeListEntry, parse_hash};
 use swarm_api::{ApiError, ErrorCode};
@@ -40,8 +40,9 @@ pub use self::volunteers::check_new_directory;
 use self::volunteers::claim_directory;
 use crate::SwarmClient;
 use crate::blocking::blocking;
-use crate::delivery::download_changes;
+use crate::delivery::{download_changes, trash_directory};
 use crate::files::download::{DownloadDir, DownloadTarget};
+use crate::files::trash::DeliveredJob;
 use crate::frontend::{Frontend, TransferProgress};
 use crate::selector::{JobOrTaskSelector, TaskSelection, stage_at, task_name};
 use crate::tree::JobTree;
@@ -109,12 +110,18 @@ pub async fn download_files(
         if job.volunteers {
             claim_directory(destination, &job.item)?;
         }
+        let mut directory = DownloadDir::open(destination)?;
+        if replace {
+            directory = keeping_originals(directory, &job.item.id, &job.item.job)?;
+        }
         let downloader = OutputDownloader {
-            directory: DownloadDir::open(destination)?,
+            directory: directory.clone(),
             replace,
         };
         let files = list_outputs(client, tree, selector, include, lost).await?;
-        summary.items = downloader.download_files(client, files, lost).await?;
+        let items = downloader.download_files(client, files, lost).await;
+        report_evictions(client, &directory);
+        summary.items = items?;
     }
     Ok(summary)
 }
@@ -127,7 +134,11 @@ pub async fn download_blob(
     replace: bool,
 ) -> Result<(), ApiError> {
     let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
-    let directory = DownloadDir::open_existing(parent.unwrap_or(Path::new(".")))?;
+    let mut directory = DownloadDir::open_existing(parent.unwrap_or(Path::new(".")))?;
+    if replace {
+        let hash = blob.hash.to_hex();
+        directory = keeping_originals(directory, &format!("blob-{}", short_hex(&hash)), &hash)?;
+    }
     let target = directory.target(path.file_name().unwrap_or_default(), blob.hash, blob.len);
     let file = OutputFileToDownload {
         path: String::new(),
@@ -138,9 +149,29 @@ pub async fn download_blob(
         source: Arc::default(),
     };
     let transfer = client.frontend.start_transfer(1, blob.len);
-    download_file(client, &file, target, replace, &*transfer)
-        .await
-        .map(drop)
+    let downloaded = download_file(client, &file, target, replace, &*transfer).await;
+    report_evictions(client, &directory);
+    downloaded.map(drop)
+}
+
+/// Lets a download replace files, which `swarm undo` then restores under the job's short and full id.
+fn keeping_originals(
+    directory: DownloadDir,
+    id: &str,
+    full_id: &str,
+) -> Result<DownloadDir, ApiError> {
+    let job = DeliveredJob {
+        id: id.to_owned(),
+        full_id: full_id.to_owned(),
+        first_id: None,
+    };
+    directory.replacing(job, trash_directory()?)
+}
+
+fn report_evictions(client: &SwarmClient, directory: &DownloadDir) {
+    for warning in directory.take_warnings() {
+        client.frontend.warn(warning);
+    }
 }
 
 /// The files that a download produced, and the outputs that it could not.
@@ -402,13 +433,21 @@ impl OutputDownloader {
         let transfer = &*client
             .frontend
             .start_transfer(files.len(), files.iter().map(|file| file.len).sum());
-        let fetches = files.iter().map(|file| async move {
+        let fetch = |file| async move {
             (
                 file,
                 download_file(client, file, self.target_for(file), self.replace, transfer).await,
             )
-        });
-        let mut fetched = stream::iter(fetches).buffer_unordered(CONCURRENT_DOWNLOADS_MAX);
+        };
+        let fetch_all = |files| {
+            stream::iter(files)
+                .map(fetch)
+                .buffer_unordered(CONCURRENT_DOWNLOADS_MAX)
+        };
+        let (journals, others): (Vec<_>, Vec<_>) = files
+            .iter()
+            .partition(|it| self.target_for(it).is_journal());
+        let mut fetched = fetch_all(others).chain(fetch_all(journals));
         let mut items = Vec::new();
         while let Some((file, fetched)) = fetched.next().await {
             let fetched = lost.skip_if_lost(&file.path, fetched)?;

@@ -44,7 +44,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use swarm_api::display::pluralize;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::AccessKinds;
 use swarm_protocol::workspace::{
@@ -78,7 +77,6 @@ use super::compound::database_companions;
 use super::installations::environment_marked_by;
 use super::trash::budget::Eviction;
 use super::trash::log::DeliveryRecord;
-use super::trash::roots::TrashSection;
 use super::trash::{DeliveredJob, SharedTrash};
 use super::tree::{FileTree, PendingSyncs, to_workspace_path};
 
@@ -448,17 +446,8 @@ impl ChangeApplier {
     }
 
     fn warn_about_evictions(&mut self, evicted: Vec<Eviction>) {
-        let runs_without = |section| {
-            let count = evicted.iter().filter(|it| it.section == section).count();
-            (count > 0).then(|| pluralize(count as u64, "earlier run"))
-        };
-        if let Some(runs) = runs_without(TrashSection::Undone) {
-            self.warn_about_loss(format!(
-                "the trash is full, so the undone results of {runs} were deleted"
-            ));
-        }
-        if let Some(runs) = runs_without(TrashSection::Originals) {
-            self.warn_about_loss(format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"));
+        for warning in Eviction::warnings(&evicted) {
+            self.warn_about_loss(warning);
         }
         self.unreported_evictions.extend(evicted);
     }

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use swarm_api::display::pluralize;
 use swarm_workspace::state::sync_record;
 
 use super::KeepError;
@@ -63,6 +64,22 @@ impl Eviction {
         let name = run.path.file_name().unwrap_or_default();
         let marker = main_root.join(name).join(section.eviction_marker_name());
         Self { section, marker }
+    }
+
+    /// What the user is told about some evictions.
+    pub(in crate::files) fn warnings(evicted: &[Self]) -> Vec<String> {
+        let warning = |section| {
+            let count = evicted.iter().filter(|it| it.section == section).count();
+            let runs = pluralize(count as u64, "earlier run");
+            (count > 0).then(|| match section {
+                TrashSection::Undone => format!("the trash is full, so the undone results of {runs} were deleted"),
+                TrashSection::Originals => format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"),
+            })
+        };
+        TrashSection::IN_EVICTION_ORDER
+            .into_iter()
+            .filter_map(warning)
+            .collect()
     }
 
     /// Notes that the user will be told in another way.
@@ -161,6 +178,13 @@ impl TrashBudget {
     /// Counts a new file of `bytes` if it fits once older runs have given way. They do so only in
     /// [`Self::before_copy`] and [`Self::end_batch`], since a rename needs no space, and may fail.
     pub(super) fn admit(&mut self, bytes: u64) -> Result<(), KeepError> {
+        self.check_room(bytes)?;
+        self.own_bytes = self.own_bytes.saturating_add(bytes);
+        Ok(())
+    }
+
+    /// Fails unless that many bytes would be [admitted](Self::admit).
+    pub(super) fn check_room(&mut self, bytes: u64) -> Result<(), KeepError> {
         if bytes == 0 {
             return Ok(());
         }
@@ -173,7 +197,6 @@ impl TrashBudget {
         if needed > limit {
             return Err(KeepError::NoRoom(limit));
         }
-        self.own_bytes = needed;
         Ok(())
     }
 

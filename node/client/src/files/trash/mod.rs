@@ -121,8 +121,17 @@ impl RunTrash {
     /// Returns the trash of the run that `run_id` identifies, in hexadecimal digits. Unless it
     /// `keeps_originals`, changes are only logged.
     pub fn shared(main_root: PathBuf, run_id: &str, keeps_originals: bool) -> SharedTrash {
+        Arc::new(Mutex::new(Self::for_run(
+            main_root,
+            run_id,
+            keeps_originals,
+        )))
+    }
+
+    /// Like [`Self::shared`], for a single delivery.
+    pub(super) fn for_run(main_root: PathBuf, run_id: &str, keeps_originals: bool) -> Self {
         let name = format!("{TRASH_NAME_PREFIX}{}", &run_id[..run_id.len().min(16)]);
-        Arc::new(Mutex::new(Self::new(main_root, name, keeps_originals)))
+        Self::new(main_root, name, keeps_originals)
     }
 
     /// Returns the trash for all calls that a process receives, through any of its helpers.
@@ -421,6 +430,15 @@ impl RunTrash {
         // Another process may have evicted the directory at any time.
         roots::create_private(&directory)?;
         Ok(kept)
+    }
+
+    /// Fails if originals of `bytes` from the directory of `path` would be refused for a lack of room or of a trash.
+    pub(super) fn check_room(&mut self, path: &WorkspacePath, bytes: u64) -> Result<(), KeepError> {
+        if !self.keeps_originals || bytes == 0 {
+            return Ok(());
+        }
+        let (_, budget) = self.open_root(&path.parent().unwrap_or_else(WorkspacePath::root))?;
+        budget.check_room(bytes)
     }
 
     /// Has older runs give way to a copy of the file at `path`, which has been [allotted](Self::allot).
