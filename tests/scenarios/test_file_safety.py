@@ -360,6 +360,30 @@ class TestUndo:
         assert "cannot be copied to the trash" in run.stderr, str(run)
         assert not run.stdout.startswith("0") and "-wal" not in run.stdout
 
+    @pytest.mark.parametrize("rebuild", ["", "echo new > \\$f"])
+    def test_journal_is_refused_if_the_database_that_it_replaces_does_not_fit(
+        self, machine, rebuild
+    ):
+        line = f"""
+            cd d; head -c 11M /dev/zero > .db
+            echo "f=.d\\${{x}}b; rm \\$f; echo frames > \\$f-wal; {rebuild}" > s
+            swarm run --once 'sh < s'; echo $?; ls -A
+        """
+
+        run = machine.start(line, mounts=SMALL_DISK).wait()
+        assert "cannot be copied to the trash" in run.stderr, str(run)
+        assert not run.stdout.startswith("0") and "-wal" not in run.stdout
+
+    def test_journal_is_refused_if_its_moved_database_does_not_fit(self, machine):
+        line = """
+            cd d; head -c 11M /dev/zero > .db; echo 'mv .d${x}b b; echo frames > b-wal' > s
+            swarm run --once 'sh < s'; echo $?; ls -A
+        """
+
+        run = machine.start(line, mounts=SMALL_DISK).wait()
+        assert "cannot be copied to the trash" in run.stderr, str(run)
+        assert not run.stdout.startswith("0") and "-wal" not in run.stdout
+
     @pytest.mark.full
     def test_file_that_the_user_took_from_the_trash_evicts_nothing(self, machine):
         line = """

@@ -29,6 +29,7 @@ use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
 use crate::files::attributes::FileAttributes;
+use crate::files::compound::database_of_journal;
 use crate::files::trash::KeepError;
 use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
@@ -316,7 +317,12 @@ impl ChangeApplier {
         }
         let outdated_journals = plan.outdated_journals();
         self.keep_outdated_journals(context, &outdated_journals)?;
-        for step in &plan.placements {
+        // After an interruption, a query would apply the task's journal to the user's version of its database.
+        let (journals, others): (Vec<_>, Vec<_>) = plan
+            .placements
+            .iter()
+            .partition(|it| !context.is_link(it) && database_of_journal(&it.path).is_some());
+        for step in others {
             if context.is_link(step)
                 && !is_ignore_file(&step.path)
                 && !self.place_ignore_files(context, &ignore_files, &step.path, undo)?
@@ -349,6 +355,20 @@ impl ChangeApplier {
                 self.keep_beside(context, staged, path, cause)?;
             }
             self.summary.files_written += 1;
+        }
+        for step in journals {
+            undo.is_irreversible = true;
+            if self.make_way_for_journal(context, plan, step)? {
+                self.remove_replaced_journal(context, &outdated_journals, step)?;
+                self.place(context, step)?;
+            } else {
+                self.keep_beside(
+                    context,
+                    &step.staged,
+                    &step.path,
+                    ConflictCause::DatabaseStays,
+                )?;
+            }
         }
         Ok(())
     }

@@ -153,8 +153,65 @@ impl ChangeApplier {
                     self.keep_snapshot(context, plan, path)?;
                 }
             }
+            self.check_room_for_database(plan, &database)?;
         }
         Ok(())
+    }
+
+    /// Fails unless the trash can take the files of a database that a plan removes or replaces. One that had
+    /// to stay would be left beside the task's journal.
+    fn check_room_for_database(
+        &mut self,
+        plan: &TaskPlan,
+        database: &WorkspacePath,
+    ) -> Result<(), ApplyError> {
+        let removed = plan.removals.iter().map(|step| (&step.path, step.file));
+        let mut bytes = 0;
+        for (path, file) in removed.chain(plan.displaced_files()) {
+            let is_part = path == database || database_of_journal(path).as_ref() == Some(database);
+            let is_moved = plan.link_sources.iter().any(|(_, source)| source == path);
+            // A file that becomes the database is copied.
+            let arrives = || {
+                let mut placements = plan.all_placements().filter(|it| it.path == *database);
+                placements.any(|it| {
+                    plan.link_sources
+                        .contains(&(it.staged.clone(), path.clone()))
+                })
+            };
+            let needs_room = if is_moved { arrives() } else { is_part };
+            if needs_room && file.is_only_copy && self.has_inode(path, file.status.inode) {
+                bytes += file.status.disk_bytes;
+            }
+        }
+        let room = self.trash.lock().check_room(database, bytes);
+        room.map_err(|cause| ApplyError::DatabaseNotKept {
+            path: database.clone(),
+            source: io::Error::other(cause),
+        })
+    }
+
+    /// Removes the database of the journal that a step places, if the plan does that. Returns whether the step
+    /// may go ahead, which it may not if a conflict has left the user's version in place.
+    pub(super) fn make_way_for_journal(
+        &mut self,
+        context: &PlanContext<'_>,
+        plan: &TaskPlan,
+        step: &PlacementStep,
+    ) -> Result<bool, ApplyError> {
+        let is_pending = self.has_inode(&step.staged, step.inode);
+        let Some(database) = database_of_journal(&step.path).filter(|_| is_pending) else {
+            return Ok(true);
+        };
+        let removal = plan.removals.iter().find(|it| {
+            it.path == database
+                && it.file.status.kind == LocalFileKind::Regular
+                && !context.is_moved(&database)
+        });
+        if let Some(removal) = removal {
+            let _reported_with_the_other_removals = self.remove(context, removal)?;
+            return Ok(!as_std_path(&database).exists());
+        }
+        Ok(!self.has_problem(plan, &database))
     }
 
     /// Links to the trash each journal that a plan removes or replaces after it has written the database. After an

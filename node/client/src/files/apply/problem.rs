@@ -58,6 +58,8 @@ pub(super) enum ConflictCause {
     TrashFailed,
     ReceivesResults,
     NotWritable,
+    /// It is the journal of a database with a conflict.
+    DatabaseStays,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -343,6 +345,7 @@ impl fmt::Display for ConflictCause {
             }
             Self::NotADirectory => "is not a directory here",
             Self::NotEmpty => "contains files that the task did not have",
+            Self::DatabaseStays => "belongs to a database that was not replaced",
             Self::TrashFailed => {
                 "cannot be kept in the trash, and may have content that was not sent"
             }

@@ -13,7 +13,8 @@ use crate::files::apply::problem::{ProblemKind, Refusal};
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::ClaimedEffect;
 use crate::files::compound::{
-    database_companions, database_of_journal, is_database, is_hot_journal, journal_of_index,
+    database_companions, database_of_journal, has_no_transaction, is_database, is_hot_journal,
+    journal_of_index,
 };
 use crate::files::tree::{FileTree, LocalFileKind, as_std_path};
 
@@ -188,8 +189,13 @@ impl ResultPolicy<'_> {
             | FileChangeKind::Write { len: 0, .. } => database_of_journal(path)
                 .filter(|it| is_file(it) && is_hot_journal(path))
                 .or_else(|| journal_of_index(path).filter(is_hot_journal)),
-            FileChangeKind::Link { .. } => {
-                database_companions(path).into_iter().find(is_hot_journal)
+            FileChangeKind::Link { ref source } => {
+                // Only beside its database can a journal without a signature be recognized.
+                let is_hot = |it: &WorkspacePath| {
+                    is_hot_journal(it)
+                        || (is_file(it) && is_database(source) && !has_no_transaction(it))
+                };
+                database_companions(path).into_iter().find(is_hot)
             }
             _ => None,
         };
