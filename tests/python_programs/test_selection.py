@@ -449,3 +449,22 @@ def test_planted_metadata_ships_no_excluded_module(workstations, plant, withheld
         workstation.succeed("python -m compileall lib")
 
         assert withheld in workstation.succeed("PYTHONPATH=lib python main.py").stderr
+
+
+def test_forced_undo_keeps_a_database_apart_from_the_log_of_a_later_version(
+    workstations,
+):
+    program = """import pathlib, swarm
+def write(version):
+    for name in ["a.db", "a.db-wal"]:
+        pathlib.Path(name).write_text(version)
+for version in ["1", "2"]:
+    list(swarm.map(write, [version]))
+"""
+    with workstations.create() as workstation:
+        workstation.write({"main.py": program, "a.db": "0"})
+        workstation.succeed("python main.py && echo later > a.db-wal")
+        workstation.run("swarm undo --force")
+
+        recovered = "cd swarm-originals-*; cat files/*; cat intermediate-*/*"
+        assert workstation.succeed(recovered).stdout == "011"

@@ -784,6 +784,28 @@ class TestUndo:
         machine.succeed("swarm run --once mv thesis db-shm && echo > db-shm")
         machine.succeed("grep -rx text ~/.local/state/swarm/trash")
 
+    @pytest.mark.parametrize("spoil", ["printf '\\377' >", "ln -s missing"])
+    def test_invalid_ignore_file_of_a_task_holds_nothing_back(self, machine, spoil):
+        machine.write({"a": "1", "step": f"mkdir x; mv a x/b; {spoil} x/.swarmignore"})
+        before = machine.files()
+        machine.succeed("swarm run --once 'sh < step'")
+
+        machine.succeed("swarm undo")
+        assert machine.files() == before
+
+    @pytest.mark.parametrize("destination", [".", "/srv/got"])
+    def test_it_restores_what_a_forced_download_has_replaced(
+        self, machine, destination
+    ):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new > /out/r"]\n'
+        path = f"{destination}/t/r"
+        machine.write({"job.toml": job + 'outputs = ["r"]\n', path: "mine\n"})
+        machine.succeed(f"swarm submit job.toml --get {destination} --force")
+        assert machine.read(path) == "new\n"
+
+        machine.succeed(f"cd {destination}; swarm undo")
+        assert machine.files(f"{destination}/t") == {"r": "mine\n"}
+
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
         machine.write({"a": "one\n", "b": "two\n"})
         run = machine.start(
@@ -1169,6 +1191,28 @@ os._exit(0) if sys.argv[3:] else connection.close()
 
         assert_failed(machine.run("swarm run gzip ::: a"), "corrupt a database")
         machine.succeed("swarm run gzip ::: b")
+
+    @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize("end", ["", "rm a"])
+    @pytest.mark.parametrize("other", ["rm z", "rm Z", "mv z y"])
+    def test_partial_undo_leaves_no_log_beside_the_original(self, machine, end, other):
+        changes = "drop table t; pragma wal_checkpoint(truncate); create table u(a)"
+        machine.write(
+            {"z": "1", "Z": "1", "step": f"./sql a '{changes}' crash; {other}; {end}"}
+        )
+        machine.succeed("cp a ../before; swarm run --once sh step")
+        machine.run("echo later | tee -a y z Z; swarm undo; ./sql a 'select * from u'")
+
+        machine.succeed(
+            "find ~ -type f -name 'a*' -exec cmp -s ../before {} ';' -print | grep ."
+        )
+
+    @pytest.mark.usefixtures("database")
+    def test_database_may_be_named_like_a_journal(self, machine):
+        machine.succeed("mv a t-journal; swarm run ./sql {} vacuum ::: t-journal")
+        machine.succeed("./sql t-journal 'drop table t' crash")
+
+        assert_failed(machine.run("swarm undo"), "a database needs both")
 
     @pytest.mark.usefixtures("database")
     def test_database_is_not_moved_next_to_another_log(self, machine):
@@ -4010,7 +4054,9 @@ class TestUnnamedFiles:
         assert "secrets/db" not in self.sent(machine, f"--once '{line}'")
         assert "secrets/db" in self.sent(machine, "--once ls secrets")
 
-    @pytest.mark.parametrize("line", ["wc *", "p=*", "tool --input=pw --key=a.pem", "A=pw B=a.pem wc"])
+    @pytest.mark.parametrize(
+        "line", ["wc *", "p=*", "tool --input=pw --key=a.pem", "A=pw B=a.pem wc"]
+    )
     def test_only_a_whole_word_overrides_a_rule(self, machine, line):
         machine.write({"pw": "private", "a.pem": "private", ".swarmignore": "pw\n"})
 
@@ -4147,7 +4193,14 @@ class TestUnnamedFiles:
 
     @pytest.mark.parametrize(
         "pattern",
-        ["current", "current/", "v2\\pw", "~/project/v2/pw", "../project/v2", "other/../v2"],
+        [
+            "current",
+            "current/",
+            "v2\\pw",
+            "~/project/v2/pw",
+            "../project/v2",
+            "other/../v2",
+        ],
     )
     def test_line_of_an_ignore_file_may_be_any_path(self, machine, pattern):
         machine.write({"v2/pw": "private", "other/a": "1", ".swarmignore": pattern})
@@ -4609,6 +4662,13 @@ class TestInstalledSoftware:
         assert (
             f"not shipped: `{HOME}/project/w/{directory}/conf/prod/pass" in run.stderr
         )
+
+    def test_undo_restores_no_ignored_file_into_a_later_environment(self, machine):
+        machine.write({".gitignore": "*.state\n", "e/lib/a.state": "private"})
+        machine.succeed("swarm run --name first rm ::: e/lib/a.state")
+        machine.succeed("swarm run --once 'echo > e/pyvenv.cfg'")
+
+        assert_failed(machine.run("swarm undo first"), "an environment")
 
     def test_undo_restores_nothing_into_a_later_environment(self, machine):
         machine.write({"../work/in": "", "../work/tax": "private"})

@@ -12,7 +12,7 @@ use super::index::UndoLogIndex;
 use super::{DeliverySpan, PendingChange, SkipReason, StepResult};
 use crate::files::apply::has_open_companion;
 use crate::files::compound::{
-    database_companions, database_of_journal, has_no_transaction, is_repository,
+    database_companions, database_of_journal, has_no_transaction, is_repository, journals_of,
 };
 use crate::files::trash::log::{RecordState, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
@@ -115,7 +115,7 @@ impl<'a> DependentFileFinder<'a> {
                 })
         };
         // SQLite may delete one journal when it applies another.
-        let siblings = database_of_journal(path).map(|it| database_companions(&it));
+        let siblings = database_of_journal(path).map(|it| journals_of(&it));
         let siblings = siblings.into_iter().flatten().filter(|it| it != path);
         let mut companions = database_companions(path).into_iter().chain(siblings);
         if let Some(companion) = companions.find(is_replaced) {
@@ -200,10 +200,11 @@ impl<'a> DependentFileFinder<'a> {
         // Such a file is not restored, so its companions must not be either.
         if let Some(RecordedChange::Placed {
             new,
-            old: Some(_),
+            old,
             content: Some(_),
             ..
         }) = index.latest_arrivals.get(path)
+            && (old.is_some() || database_of_journal(path).is_some())
             && status.is_unchanged_since(new)
             && status.mode != new.mode
         {

@@ -79,6 +79,40 @@ impl RunReverter<'_> {
         Ok(())
     }
 
+    /// First reverses the changes that have left an ignore file invalid, since no file below that can be judged.
+    /// `rule_changes` is as for [`Self::revert_rules_for`].
+    pub(super) fn revert_invalid_rules(
+        &mut self,
+        rule_changes: &mut Vec<&PendingChange<'_>>,
+    ) -> io::Result<()> {
+        let mut held_back = BTreeSet::new();
+        for position in (0..rule_changes.len()).rev() {
+            let rules = rule_changes[position];
+            let is_written = rules.edits_rules(rules.task)
+                || matches!(
+                    rules.change,
+                    RecordedChange::Placed {
+                        content: Some(_),
+                        old: None,
+                        ..
+                    }
+                );
+            let is_invalid = FileSelector::without_project()
+                .excluding_directories(rules.path, false)
+                .is_err();
+            if is_written
+                && is_invalid
+                && !held_back.contains(rules.path)
+                && self.revert(rules).is_ok()
+            {
+                self.mark_undone(rule_changes.remove(position))?;
+            } else {
+                held_back.insert(rules.path);
+            }
+        }
+        Ok(())
+    }
+
     /// A file that is newer than the run must not lose its exclusion.
     pub(super) fn check_ignore_file_is_unneeded(
         &self,
@@ -176,13 +210,15 @@ impl RunReverter<'_> {
             || (was_in_excluded_directory && is_sent_from(&WorkspacePath::root()))
     }
 
-    /// A directory around a `change` outside the project that another run has since made an environment.
+    /// A directory around the original of a `change`, which is ignored or outside the project, that another run
+    /// has since made an environment.
     /// Later runs would ship the original with it.
     pub(super) fn find_later_environment(
         &mut self,
         change: &PendingChange<'_>,
     ) -> Option<WorkspacePath> {
-        if self.selector.is_in_project(change.path) {
+        let was_ignored = change.change.original().is_some_and(|it| it.was_ignored);
+        if self.selector.is_in_project(change.path) && !was_ignored {
             return None;
         }
         change.path.ancestors().skip(1).find(|directory| {
@@ -190,7 +226,8 @@ impl RunReverter<'_> {
                 .iter()
                 .flat_map(|it| directory.join(it.as_bytes()));
             let is_newer = |marker: WorkspacePath| {
-                !self.index.logged_times.contains_key(&marker)
+                let is_kept = self.blocked_paths.iter().any(|it| it.starts_with(&marker));
+                (is_kept || !self.index.logged_times.contains_key(&marker))
                     && change_time(&marker).is_ok_and(|it| it > change.delivered_at)
             };
             markers.any(is_newer) && self.selector.is_delivered_environment(directory)

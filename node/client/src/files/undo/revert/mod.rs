@@ -28,7 +28,7 @@ use rustix::fs::OFlags;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{
-    FileSelector, is_deleted_file_name, is_ignore_file, is_reserved_name,
+    ENVIRONMENT_MARKERS, FileSelector, is_deleted_file_name, is_ignore_file, is_reserved_name,
 };
 
 use self::dependents::DependentFileFinder;
@@ -39,7 +39,9 @@ use self::skipped::{SkipReason, StepResult};
 use super::{LoggedRemoval, UndoAction, UndoReport};
 use crate::files::apply::is_open_for_writing;
 use crate::files::attributes::{FileOwner, has_user_attributes};
-use crate::files::compound::{database_companions, database_of_journal};
+use crate::files::compound::{
+    database_companions, database_of_journal, has_no_transaction, journals_of,
+};
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
@@ -223,6 +225,7 @@ impl<'a> RunReverter<'a> {
         }
         let changes = with_journals_before_databases(changes);
         let mut rule_changes = Vec::from_iter(changes.iter().filter(|it| is_ignore_file(it.path)));
+        self.revert_invalid_rules(&mut rule_changes)?;
         for change in changes.iter().rev() {
             if !change.change.seals_directory()
                 && let Some(changes_of_task) = by_task.remove(&change.task)
@@ -538,13 +541,21 @@ impl<'a> RunReverter<'a> {
         {
             return Err(SkipReason::DatabaseChanged(database));
         }
+        // The task's journal stays, and the next query would apply it to the original.
+        if change.change.original().is_some()
+            && !matches!(change.change, RecordedChange::Journaled(_))
+            && let Some(journal) = self.find_remaining_journal(change.path)
+        {
+            return Err(SkipReason::DatabaseChanged(journal));
+        }
+        let must_go = self.endangers_originals(change);
         let is_in_skipped_directory = self
             .skipped_directories
             .iter()
             .any(|it| change.path.starts_with(it));
         if self.blocked_paths.contains(change.path)
             || is_in_skipped_directory
-            || (is_task_incomplete && !only_restores)
+            || (is_task_incomplete && !only_restores && !must_go)
         {
             return Err(SkipReason::Consequence);
         }
@@ -570,6 +581,7 @@ impl<'a> RunReverter<'a> {
             current.filter(|it| is_complete_write || change.change.may_have_written(it))
         {
             if change.change.writes_content()
+                && !must_go
                 && (precedes_loss || self.possible_last_copies.contains(&change.entry.offset))
             {
                 return Err(SkipReason::MayBeLastCopy);
@@ -649,6 +661,34 @@ impl<'a> RunReverter<'a> {
         companions.iter().any(|it| self.blocked_paths.contains(it))
     }
 
+    /// A journal of the database at `path` that the run has put there, and that cannot be taken away.
+    fn find_remaining_journal(&self, path: &WorkspacePath) -> Option<WorkspacePath> {
+        journals_of(path).into_iter().find(|it| {
+            self.blocked_paths.contains(it)
+                && self.index.latest_arrivals.contains_key(it)
+                && as_std_path(it).is_file()
+                && !has_no_transaction(it)
+        })
+    }
+
+    /// Whether a new file goes to the trash even if it may be the last copy of another: a journal beside a
+    /// database that is back, or what makes a directory outside the project an environment, which is shipped whole.
+    fn endangers_originals(&self, change: &PendingChange<'_>) -> bool {
+        let is_marker = |name: &[u8]| ENVIRONMENT_MARKERS.iter().any(|it| name == it.as_bytes());
+        let is_new = matches!(
+            change.change,
+            RecordedChange::Placed {
+                old: None,
+                content: Some(_),
+                ..
+            }
+        );
+        is_new
+            && (database_of_journal(change.path).is_some_and(|it| self.has_restored(&it))
+                || (!self.selector.is_in_project(change.path)
+                    && change.path.components().any(is_marker)))
+    }
+
     fn revert_placement(
         &mut self,
         change: &PendingChange<'_>,
@@ -690,7 +730,9 @@ impl<'a> RunReverter<'a> {
                 && new.links > 1
                 && (self.count_names(change.path, &current) == 1
                     || !self.has_lasting_name(change.task, change.path, &current));
-            let may_be_converted = old.is_none() && self.unrestored_tasks.contains(&change.task);
+            let may_be_converted = old.is_none()
+                && self.unrestored_tasks.contains(&change.task)
+                && !self.endangers_originals(change);
             if is_last_link || (!is_moved && may_be_converted) {
                 return Err(SkipReason::MayBeLastCopy);
             }

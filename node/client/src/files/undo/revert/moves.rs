@@ -366,7 +366,7 @@ impl<'a> RunReverter<'a> {
     }
 
     /// Those of the run's paths at which an inode is now.
-    fn current_names(&mut self, identity: FileIdentity) -> Vec<&'a WorkspacePath> {
+    pub(super) fn current_names(&mut self, identity: FileIdentity) -> Vec<&'a WorkspacePath> {
         let mut paths = self
             .index
             .paths_by_inode

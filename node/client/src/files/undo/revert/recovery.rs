@@ -2,7 +2,7 @@
 //! since it would expire in the trash.
 //!
 //! Invariant: that directory is private and excluded, and keeps the relative paths, so that a database stays
-//! with its journal.
+//! with its journal. What the run itself has written is kept apart, since it belongs to another version.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Write as _};
@@ -12,11 +12,15 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{IGNORE_FILE_NAME, RECOVERY_DIRECTORY_PREFIX, RECOVERY_PATTERNS};
 
 use super::{PendingChange, RunReverter, SkipReason};
-use crate::files::trash::log::{LogEntry, RecordState, UndoRecord};
+use crate::files::trash::log::{
+    LogEntry, RecordState, RecordedChange, UndoRecord, entries_since_undo,
+};
 use crate::files::tree::{as_std_path, to_workspace_path};
 
 /// Its subdirectory for the originals, one of which may be an ignore file itself.
-const FILES_DIRECTORY: &[u8] = b"files";
+const FILES_DIRECTORY: &str = "files";
+/// Starts the name of the subdirectory for the run's own files that one of its tasks has replaced.
+const INTERMEDIATE_DIRECTORY_PREFIX: &str = "intermediate-";
 
 impl RunReverter<'_> {
     /// Moves the originals of the `skipped` changes out of the trash. Returns their new paths, by log offset.
@@ -31,12 +35,28 @@ impl RunReverter<'_> {
         }
         let mut directories = HashMap::new();
         let mut locations = HashMap::new();
+        let mut first_tasks = HashMap::new();
+        for entry in entries_since_undo(self.entries) {
+            if let UndoRecord::Change {
+                task, path, change, ..
+            } = &entry.record
+                && !matches!(**change, RecordedChange::Metadata { .. })
+            {
+                first_tasks.entry(path).or_insert(*task);
+            }
+        }
         // The earliest version of a path gets its name.
         for (change, _) in skipped.iter().rev() {
             let Some(original) = self.original_in_trash(change) else {
                 continue;
             };
-            match self.recover(&original, change.path, &mut directories) {
+            let subdirectory = match first_tasks.get(change.path) {
+                Some(first) if *first != change.task => {
+                    format!("{INTERMEDIATE_DIRECTORY_PREFIX}{:x}", change.task.0)
+                }
+                _ => FILES_DIRECTORY.to_owned(),
+            };
+            match self.recover(&original, change.path, &subdirectory, &mut directories) {
                 Ok(location) => {
                     self.log
                         .set_state(change.entry.offset, RecordState::Undone)?;
@@ -82,6 +102,7 @@ impl RunReverter<'_> {
         &mut self,
         original: &WorkspacePath,
         path: &WorkspacePath,
+        subdirectory: &str,
         directories: &mut HashMap<WorkspacePath, WorkspacePath>,
     ) -> io::Result<WorkspacePath> {
         let parent = self
@@ -94,7 +115,7 @@ impl RunReverter<'_> {
         directories.insert(parent.clone(), directory.clone());
         let relative = as_std_path(path).strip_prefix(as_std_path(&parent));
         let mut location = directory;
-        for name in [FILES_DIRECTORY].into_iter().chain(
+        for name in [subdirectory.as_bytes()].into_iter().chain(
             relative
                 .map_err(io::Error::other)?
                 .iter()

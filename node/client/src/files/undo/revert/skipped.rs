@@ -117,6 +117,16 @@ impl<'a> RunReverter<'a> {
         }
     }
 
+    /// Where the file is that a change has moved away.
+    fn new_name_of(&mut self, change: &PendingChange<'_>) -> Option<&'a WorkspacePath> {
+        let old = change
+            .change
+            .original()
+            .filter(|it| matches!(it.fate, OriginalFate::Moved(_)))?;
+        let names = self.current_names(self.index.identity(change.path, &old.status));
+        names.into_iter().find(|it| *it != change.path)
+    }
+
     /// `recovered` is where the original is if it has left the trash.
     pub(super) fn report_skipped(
         &mut self,
@@ -146,7 +156,7 @@ impl<'a> RunReverter<'a> {
             }
             reason => reason,
         };
-        let message = match reason {
+        let mut message = match reason {
             SkipReason::Consequence if original.is_empty() => return,
             SkipReason::Consequence => format!("did not restore `{path}`{original}"),
             SkipReason::Changed => {
@@ -225,6 +235,9 @@ impl<'a> RunReverter<'a> {
             }
             SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
         };
+        if let Some(name) = self.new_name_of(change).filter(|_| original.is_empty()) {
+            message += &format!("; it is now `{}`", name.display_from(&self.base));
+        }
         self.report.skipped.push(message);
     }
 }
