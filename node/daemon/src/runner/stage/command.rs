@@ -404,10 +404,7 @@ fn default_env(
     reservation: &TaskResourceReservation,
 ) -> io::Result<Vec<(EnvName, EnvValue)>> {
     // Otherwise many programs start a thread per CPU, and slow down other tasks.
-    let mut defaults = vec![
-        ("OMP_NUM_THREADS", stage.slots()),
-        ("OMP_THREAD_LIMIT", stage.slots()),
-    ];
+    let mut defaults = vec![("OMP_NUM_THREADS", stage.slots())];
     // Disable Python's output buffering, and keep its bytecode caches out of the outputs. For
     // command lines, the first would change the order of output compared with a local run.
     let program = stage.workspace().map(|it| it.definition.program());
