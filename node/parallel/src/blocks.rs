@@ -96,7 +96,12 @@ pub(crate) fn spool_blocks(
 
     let len = input.metadata().map_err(spool_error)?.len();
     let header = layout.header(&input).map_err(spool_error)?;
-    let rule = BlockRule::new(args, len, context.total_slots);
+    // The default gives each CPU several blocks, which is enough for a swarm, and the same files as locally.
+    let slots = match args.block {
+        None => context.local_cpus,
+        Some(_) => context.total_slots,
+    };
+    let rule = BlockRule::new(args, len, slots);
     let mut scanner = BlockScanner {
         file: &input,
         len,

@@ -33,7 +33,7 @@ impl DefaultOptionError {
     }
 }
 
-/// Checks `$PARALLEL` and the configuration files that the environment `variables` lead to.
+/// Checks `$PARALLEL`, `$PARALLEL_SHELL` and the configuration files that the environment `variables` lead to.
 ///
 /// # Errors
 ///
@@ -49,6 +49,12 @@ pub fn reject_default_options(
         let found = variables.iter().find(|(name, _)| name == wanted);
         found.map(|(_, value)| value).filter(|it| !it.is_empty())
     };
+    if let Some(shell) = variable("PARALLEL_SHELL").filter(|it| !Path::new(it).ends_with("bash")) {
+        return Err(DefaultOptionError {
+            origin: "$PARALLEL_SHELL".to_owned(),
+            option: shell.to_string_lossy().into_owned(),
+        });
+    }
     if let Some(options) = variable("PARALLEL") {
         check_options("$PARALLEL", &options.to_string_lossy())?;
     }
@@ -85,6 +91,9 @@ mod tests {
         reject_default_options(&args, &variables("# -k\n--will-cite --bar")).unwrap();
         let error = reject_default_options(&args, &variables("--gnu -k")).unwrap_err();
         assert_eq!(error.option, "-k");
+        let shell = |path: &str| [("PARALLEL_SHELL".into(), path.into())];
+        reject_default_options(&args, &shell("/bin/bash")).unwrap();
+        reject_default_options(&args, &shell("/bin/dash")).unwrap_err();
         args.plain = true;
         reject_default_options(&args, &variables("-k")).unwrap();
     }

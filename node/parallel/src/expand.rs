@@ -24,6 +24,8 @@ pub struct ExpandContext<'a> {
     pub is_stdin_terminal: bool,
     /// The number of commands that can run at once, over which `-X` and `-m` spread the items.
     pub total_slots: u32,
+    /// The number of this machine's CPUs, by which GNU parallel would size the blocks of `--pipepart`.
+    pub local_cpus: u32,
     /// Whether to produce one command without items.
     pub once: bool,
     /// A private directory for the blocks of `--pipe`. It is created if needed, and the caller
@@ -423,6 +425,7 @@ mod tests {
             stdin: &mut input.unwrap_or_default(),
             is_stdin_terminal: input.is_none(),
             total_slots: 4,
+            local_cpus: 4,
             once: parsed.once,
             spool_directory: spool.path(),
             replace_item: &mut |item| {

@@ -155,6 +155,7 @@ fn expand_words(words: &[OsString], input: &Path, spool_directory: &Path) -> Vec
         stdin: &mut File::open(input).unwrap(),
         is_stdin_terminal: false,
         total_slots: 1,
+        local_cpus: 1,
         once: false,
         spool_directory,
         replace_item: &mut |_| Ok(None),

@@ -103,6 +103,7 @@ impl CommandList {
             stdin: &mut items_input,
             is_stdin_terminal: !is_stdin_forwarded && io::stdin().is_terminal(),
             total_slots: target.total_slots(),
+            local_cpus: std::thread::available_parallelism().map_or(1, |it| it.get() as u32),
             once,
             spool_directory: &spool_directory,
             replace_item: &mut |item| match args.in_place {
