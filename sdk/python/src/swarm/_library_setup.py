@@ -7,7 +7,6 @@ the state may be anywhere, so this looks at the statements instead.
 from __future__ import annotations
 
 import ast
-import atexit
 import functools
 import inspect
 import re
@@ -106,26 +105,6 @@ def report_lost_setup(setup: ast.expr, destination: str) -> None:
         f"{setup.lineno} of the script does not apply to them\n"
         f"hint: if calls need it, move it {destination}"
     )
-
-
-@functools.lru_cache(maxsize=1)
-def warn_about_exit_handler(script: MainScript) -> None:
-    """Warn once if the top level registers one. Spawned workers run it, unlike forked ones."""
-    for statement in parse_script(script.wire.path).body:
-        match statement:
-            case ast.FunctionDef(decorator_list=callees):
-                pass
-            case ast.Expr(value=ast.Call(func=callee)):
-                callees = [callee]
-            case _:
-                continue
-        if any(resolve(it, script.namespace) is atexit.register for it in callees):
-            print_message(
-                "warning: workers do not run the exit handler in line "
-                f"{statement.lineno} of the script\n"
-                "hint: if it saves what calls have done, register it in an `initializer`"
-            )
-            return
 
 
 def parse_script(path: str) -> ast.Module:

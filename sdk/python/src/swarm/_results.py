@@ -63,6 +63,7 @@ UNSENT_MODEL_LINE = re.compile(f"^{_wire.UNSENT_MODEL_PREFIX}(\\S+)$", re.MULTIL
 LISTED_DIFFERENCES_MAX = 5
 
 reported_differences: set[str] = set()
+reported_cleanups: set[str] = set()
 reported_library_modules: set[str] = set()
 # Local classes that were pickled by value, because workers cannot import them.
 classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
@@ -304,6 +305,17 @@ def report_differences(events: Iterable[_wire.Event]) -> None:
         "hint: if calls depend on it, set it in a function that you pass as `initializer=` "
         "to `swarm.Pool` or `swarm.Executor`"
     )
+
+
+def report_skipped_cleanups(events: Iterable[_wire.Event]) -> None:
+    """Warn about the code that workers do not run when they exit, each only once."""
+    skipped = {it.description for it in events if isinstance(it, _wire.SkippedCleanup)}
+    for description in sorted(skipped - reported_cleanups):
+        reported_cleanups.add(description)
+        print_message(
+            f"warning: workers do not run {description}, unlike spawned ones\n"
+            "hint: if it saves what calls have done, register it with `atexit` in an `initializer`"
+        )
 
 
 class ContextRecord(logging.LogRecord):

@@ -241,8 +241,6 @@ class JobSubmitter:
             _string_hashes.warn_if_used(self._script, own_modules)
             _library_setup.warn_if_lost(self._script, own_modules)
             _file_offsets.note_open_files()
-        elif self._script:
-            _library_setup.warn_about_exit_handler(self._script)
         elif self.would_fork:
             _library_setup.warn_if_lost_without_import(own_modules)
         compared = own_modules if self.compares_modules else frozenset()
@@ -264,6 +262,7 @@ class JobSubmitter:
             self._usable_settings(),
             self.would_fork,
             self._lazy_digests,
+            self.has_own_workers and not self.would_fork,
         )
         data = zlib.compress(pickle.dumps(startup))
         is_large = len(data) > INLINE_STARTUP_BYTES_MAX

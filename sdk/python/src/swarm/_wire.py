@@ -117,6 +117,7 @@ class Startup(NamedTuple):
         library_settings: What `_settings.write_all` takes.
         would_fork: Whether a local pool would fork its workers.
         lazy_digests: For each module, what `_module_state.digest_lazy_state` returns.
+        would_spawn: Whether they serve a pool or executor whose local workers would be spawned.
     """
 
     script: Script | None
@@ -124,6 +125,7 @@ class Startup(NamedTuple):
     library_settings: dict[str, bytes]
     would_fork: bool
     lazy_digests: dict[str, dict[str, bytes]]
+    would_spawn: bool
 
 
 class VariableKey(NamedTuple):
@@ -316,6 +318,12 @@ class StateDifference(NamedTuple):
     name: str
 
 
+class SkippedCleanup(NamedTuple):
+    """Code of the user that a spawned worker would run when it exits, such as ``the exit handler `f` ``."""
+
+    description: str
+
+
 class WorkerIdentity(NamedTuple):
     """A worker process.
 
@@ -337,7 +345,13 @@ LIVE_EVENT_TYPES: dict[str, type[LiveEvent]] = {
     "log": LogRecord,
 }
 # What it reports with its outcome.
-Event = MissedImport | MissedLibraryImports | EntryPointLookup | StateDifference
+Event = (
+    MissedImport
+    | MissedLibraryImports
+    | EntryPointLookup
+    | StateDifference
+    | SkippedCleanup
+)
 
 
 class FileUsage(NamedTuple):

@@ -191,6 +191,7 @@ class CallRunner:
         self.import_failure: _wire.CallOutcome | None = None
         self.files_of_import: list[OpenFile] = []
         self.own_files: list[str] = []
+        self.skipped_cleanups: list[str] = []
         self.differences: set[str] = set()
         self.repeated_differences: list[str] = []
         self.initializer_outcome: _wire.CallOutcome | None = None
@@ -250,7 +251,9 @@ class CallRunner:
         startup = task.read_startup()
         script = startup.script
         assert script
-        self.loader.script = ImportedScript(script)
+        self.loader.script = ImportedScript(
+            script, keeps_own_values=startup.would_spawn
+        )
         self.context.apply((task.root_call or task.calls[0]).context)
         shared_directories = task.settings.workspace.shared_directories
         try:
@@ -273,7 +276,13 @@ class CallRunner:
             )
         if os.getpid() != self.pid:
             os._exit(0)
-        skip_destructors(gc.get_objects())
+        classes = skip_destructors(gc.get_objects())
+        if not startup.would_fork:
+            files = self.workspace.exit_handlers.dropped_in
+            self.skipped_cleanups = [
+                *(f"the exit handler that `{it}` registers" for it in files),
+                *(f"the destructor of a global `{it.__name__}`" for it in classes),
+            ]
         self.files_of_import = flush_open_files()
 
     def run_calls(self, task: TaskDirectory, request: RunRequest) -> RequestFinished:
@@ -395,6 +404,8 @@ class CallRunner:
         events = self.context.take_events()
         if not is_initializer:
             events += tuple(map(_wire.StateDifference, self.take_differences()))
+            events += tuple(map(_wire.SkippedCleanup, self.skipped_cleanups))
+            self.skipped_cleanups = []
         outcome = outcome._replace(seconds=seconds, events=events, files=files)
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)

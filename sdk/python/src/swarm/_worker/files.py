@@ -135,11 +135,13 @@ class ExitHandlers:
     Attributes:
         has_any: Whether there is one. It may write results.
         is_ignoring: Whether new ones are dropped.
+        dropped_in: The files whose code has registered those.
     """
 
     def __init__(self) -> None:
         self.has_any = False
         self.is_ignoring = False
+        self.dropped_in: set[str] = set()
         register: Any = atexit.register
         finalizer: Any = multiprocessing.util.Finalize
         create_finalizer = finalizer.__init__
@@ -161,8 +163,10 @@ class ExitHandlers:
         finalizer.__init__ = create_handler
 
     def _accept(self) -> bool:
-        if not calling_user_code():
+        if not (code := calling_user_code()):
             return True
+        if self.is_ignoring:
+            self.dropped_in.add(os.path.basename(code.co_filename))
         self.has_any |= not self.is_ignoring
         return not self.is_ignoring
 

@@ -50,9 +50,17 @@ class SentVariable:
 
 
 class ImportedScript:
-    """The caller's script in this process."""
+    """The caller's script in this process.
 
-    def __init__(self, script: _wire.Script) -> None:
+    Args:
+        script: The script.
+        keeps_own_values: Whether the variables that the import assigns keep its values, as with
+            `spawn`. It may have read a newer file or environment variable than the caller's did.
+    """
+
+    def __init__(self, script: _wire.Script, *, keeps_own_values: bool) -> None:
+        self._keeps_own_values = keeps_own_values
+        self._own_keys: set[_wire.VariableKey] = set()
         self.path = script.path
         self._differences: list[str] = []
         self._code = marshal.loads(script.code)
@@ -140,9 +148,14 @@ class ImportedScript:
             if key not in self._digests and key not in self._pinned:
                 self._digests[key] = self._current_digest(key)
                 compared.add(key)
+                if self._keeps_own_values and key.name in namespace:
+                    self._own_keys.add(key)
                 if key in self._earlier_keys and self._digests[key] != variable.digest:
                     raise StaleProcessError
-            if key not in self._pinned and self._digests[key] != variable.digest:
+            differs = key not in self._pinned and self._digests[key] != variable.digest
+            if differs and key in self._own_keys:
+                self._differences.append(key.name)
+            if differs and key not in self._own_keys:
                 changed[key] = variable
             elif key.name in namespace and type(variable.value) not in IMMUTABLE_TYPES:
                 kept.append((variable, namespace[key.name]))
