@@ -1658,6 +1658,75 @@ def test_exit_handler_that_spawned_workers_would_run_is_reported(
     assert ("exit handler" in stderr) == (method == "spawn")
 
 
+@pytest.mark.parametrize(
+    "source, warning",
+    [
+        ("import atexit; atexit.register(print)", "exit handler that `store.py`"),
+        (
+            "class Writer:\n    def __del__(self): pass\nit = Writer()",
+            "global `Writer`",
+        ),
+    ],
+)
+def test_cleanup_of_a_module_that_spawned_workers_would_run_is_reported(
+    tmp_path: Path, source: str, warning: str
+) -> None:
+    (tmp_path / "store.py").write_text(source)
+    script = """
+        import multiprocessing, store
+        def work(_): return 1
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("spawn")
+            with swarm.Pool(1) as pool:
+                pool.map(work, [1])
+    """
+    assert warning in run_script(script, tmp_path).stderr
+
+
+def test_spawned_workers_keep_what_their_import_has_read(tmp_path: Path) -> None:
+    (tmp_path / "offset").write_text("0")
+    script = """
+        import multiprocessing, os, pathlib
+        SCALE = int(os.environ.get("SCALE", "1"))
+        OFFSETS = [int(pathlib.Path("offset").read_text())]
+        def work(x): return x * SCALE + OFFSETS[0]
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("spawn")
+            for value in ["10", "100"]:
+                os.environ["SCALE"] = value
+                pathlib.Path("offset").write_text(value)
+                with swarm.Pool(1) as pool:
+                    print(pool.map(work, [2]))
+    """
+    run = run_script(script, tmp_path)
+    assert run.stdout == "[30]\n[300]\n" and "`SCALE`" in run.stderr
+
+
+def test_calls_of_a_chunk_share_a_copy_of_an_object(tmp_path: Path) -> None:
+    script = """
+        class Counter:
+            count = 0
+            def next(self, first, second):
+                self.count += 1
+                return first + second, self.count
+        if __name__ == "__main__":
+            with swarm.Executor() as pool:
+                print(*pool.map(Counter().next, "abc", iter("xyz"), chunksize=2))
+    """
+    assert run_script(script, tmp_path).stdout == "('ax', 1) ('by', 2) ('cz', 1)\n"
+
+
+def test_joblib_loop_does_not_inherit_an_error_filter(tmp_path: Path) -> None:
+    script = """
+        import joblib, warnings
+        def work(): return warnings.warn("inexact") or 1
+        warnings.filterwarnings("error", message="inexact")
+        with joblib.parallel_config("swarm", n_jobs=2):
+            print(joblib.Parallel()([joblib.delayed(work)()]))
+    """
+    assert run_script(script, tmp_path).stdout == "[1]\n"
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(
     "old, new", [("datetime64('2020')", "datetime64('2021')"), ("False_", "True_")]

@@ -131,6 +131,7 @@ class CallCapturer:
         expects_large_arguments: Whether the last call had any, so the next probably has.
         generation: Raising this gives later calls fresh global variables, unless their
             functions use `functools.cache`.
+        inherits_errors: Whether the filters that turn warnings into exceptions apply to calls.
     """
 
     def __init__(
@@ -148,6 +149,7 @@ class CallCapturer:
         self.shares_caches = shares_caches
         self.generation = 0
         self.expects_large_arguments = False
+        self.inherits_errors = True
         self._context = current_context()
         self._generators: dict[int, tuple[Any, bytes]] = {}
         self._has_warned = False
@@ -168,6 +170,11 @@ class CallCapturer:
     def start_pass(self) -> CapturePass:
         """Start capturing calls during which their functions do not change."""
         context = current_context()
+        if not self.inherits_errors:
+            filters = tuple(
+                it for it in context.warning_filters if it.action != "error"
+            )
+            context = context._replace(warning_filters=filters)
         # Keeping the old object lets a task's pickle have one copy for all of its calls.
         if context != self._context:
             self._context = context

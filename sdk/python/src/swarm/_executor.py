@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from concurrent import futures
-from types import FunctionType, TracebackType
+from types import BuiltinFunctionType, FunctionType, TracebackType
 from typing import Any, Generic, TypeVar
 
 from . import _node, _settings
@@ -24,9 +24,11 @@ from ._future import Future
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._pickle import is_global
 from ._submit import JobSubmitter
-from ._wire import function_name
+from ._wire import WholeChunkCall, function_name
 
 T = TypeVar("T")
+
+STATELESS_CALLABLES = (BuiltinFunctionType, FunctionType, type)
 
 # `Executor.map` reads this many items of an input of unknown length before it returns.
 READ_AHEAD_CALLS_MAX = 20_000
@@ -222,7 +224,8 @@ class Executor(futures.Executor):
             fn: The function to call.
             *iterables: One per positional parameter, as for the built-in `map`.
             timeout: Seconds from now after which the iterator stops waiting for results.
-            chunksize: Accepted for compatibility. Short calls are batched automatically.
+            chunksize: The number of consecutive calls that share a copy of `fn`, if that is a bound
+                method or another object with state. Short calls are batched automatically.
             buffersize: Read the input lazily, at most this many items ahead of the results
                 that you have taken. By default, it is read now. Only an iterator with more
                 than 20,000 items is read lazily beyond those, with a warning.
@@ -248,6 +251,12 @@ class Executor(futures.Executor):
             raise ValueError("buffersize must be None or > 0")
         deadline = None if timeout is None else time.monotonic() + timeout
         self._check_usable()
+        if chunksize > 1 and not isinstance(fn, STATELESS_CALLABLES):
+            chunks = split_into_chunks(iterables, chunksize)
+            call = WholeChunkCall(fn, unpacks=True)
+            return flatten(
+                self.map(call, chunks, timeout=timeout, buffersize=buffersize)
+            )
         feeder = MapFeeder(self, fn, iterables)
         is_finite = any(isinstance(iterable, Sized) for iterable in iterables)
         feeder.feed(buffersize or (None if is_finite else READ_AHEAD_CALLS_MAX))
@@ -373,6 +382,21 @@ class MapFeeder(Generic[T]):
         finally:
             for future in self.futures:
                 future.cancel()
+
+
+def split_into_chunks(
+    iterables: Sequence[Iterable[Any]], size: int
+) -> Iterable[tuple[Any, ...]]:
+    """Group the arguments of consecutive calls. The result has a length if the input has."""
+    arguments = zip(*iterables, strict=False)
+    chunks = iter(lambda: tuple(itertools.islice(arguments, size)), ())
+    return list(chunks) if any(isinstance(it, Sized) for it in iterables) else chunks
+
+
+def flatten(chunks: Iterator[list[T]]) -> Iterator[T]:
+    """Yield the values of all chunks. Closing it closes them."""
+    for chunk in chunks:
+        yield from chunk
 
 
 def check_pool_arguments(
