@@ -4223,6 +4223,7 @@ class TestUnnamedFiles:
             ("data/pw", "swarm run --once 'ln -sfn v2 current'"),
             ("build/data/pw", "swarm run --once rm -r build"),
             ("data", "echo rm data > s; swarm run --once 'sh < s'"),
+            (f"{HOME}/project/data/pw", "swarm run --once rm current"),
             ("data/pw", "swarm run --once rm data; swarm attach @last --to ."),
         ],
     )
@@ -4235,6 +4236,92 @@ class TestUnnamedFiles:
         assert not machine.path(pattern).exists()
         assert_failed(machine.run("swarm run --once 'sh < step'"), "excluded")
         machine.succeed("rm .swarmignore; swarm run --once 'sh < step'")
+
+    @pytest.mark.parametrize("option", ["", "--exclude data/pw"])
+    def test_former_location_moves_with_the_project(self, machine, option):
+        machine.write(
+            {"p/v1/pw": "private", "p/.swarmignore": "" if option else "data/pw"}
+        )
+        machine.succeed("cd p; ln -s v1 current; ln -s current data")
+        machine.succeed(f"cd p; swarm run {option} --once rm current; mv ../p ../q")
+
+        assert "v1/pw (" not in self.sent(machine, f"{option} --once true", "q")
+
+    @pytest.mark.parametrize(
+        "patterns, step",
+        [
+            ("data/*/pw\n!results/*/pw", "ln -s store results"),
+            ("~/project/store/*/pw\n!results/*/pw", "ln -s store results"),
+            ("data/*/pw", "mkdir 'store/*'"),
+            ("**/data/a/pw", "true"),
+            ("d\\ata/a/pw", "true"),
+        ],
+    )
+    def test_new_entry_lifts_no_pattern_behind_a_link(self, machine, patterns, step):
+        machine.write({"store/a/pw": "private", ".swarmignore": patterns})
+        machine.succeed(f"ln -s store data; {step}")
+
+        assert "a/pw (" not in self.sent(machine, "--once true")
+
+    @pytest.mark.parametrize("negation", ["!data/public", "!public"])
+    def test_negation_applies_behind_the_link_of_its_exclusion(self, machine, negation):
+        machine.write(
+            {
+                "store/pw": "1",
+                "store/public": "2",
+                ".swarmignore": f"data/*\n{negation}",
+            }
+        )
+        machine.succeed("ln -s store data")
+
+        sent = self.sent(machine, "--once true")
+        assert "store/public (" in sent and "store/pw (" not in sent
+
+    def test_exclusion_of_an_input_applies_behind_its_link(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["true"]\n'
+        job += 'inputs.d = { dir = "d", exclude = ["current/pw"] }\n'
+        machine.write({"job.toml": job, "d/v1/pw": "1", "d/v1/other": "2"})
+
+        listing = machine.succeed("ln -s v1 d/current; swarm plan job.toml").stdout
+        assert "v1/other" in listing and "v1/pw" not in listing
+
+    @pytest.mark.parametrize("link, word", [("../docs", "*/*"), ("../docs/tax", "*")])
+    def test_wildcard_does_not_follow_a_tasks_link_outside(self, machine, link, word):
+        machine.write({"../docs/tax": "private"})
+        machine.succeed(f"swarm run --once ln -s {link} ref")
+
+        assert "docs/tax (" not in self.sent(machine, f"--once 'ls {word}'")
+
+    def test_temporary_files_of_a_killed_client_are_not_sent(self, machine):
+        machine.write({"tmp/swarm-tmp-a1/block-1": "private"})
+
+        assert "block-1 (" not in self.sent(machine, "--once true")
+
+    def test_patterns_above_the_entered_link_apply_to_an_attach_from_elsewhere(
+        self, machine
+    ):
+        machine.write(
+            {
+                "/srv/p/pw": "private",
+                "/srv/p/step": "mv p? old",
+                "../.swarmignore": "pw",
+            }
+        )
+        machine.succeed(
+            "ln -s /srv ~/work; cd ~/work/p; swarm run --detach --once 'sh < step'"
+        )
+
+        assert_failed(machine.run("swarm attach @last"), "later jobs would send")
+
+    def test_pattern_behind_a_named_link_applies_to_what_a_task_asks_for(self, machine):
+        machine.write(
+            {"../disk/pw.csv": "private", "runs/a": "1", ".swarmignore": "*.csv"}
+        )
+        machine.succeed("ln -s ~/disk runs/latest")
+
+        assert_failed(
+            machine.run("swarm run grep -r private ::: runs/latest"), "excluded"
+        )
 
     def test_pattern_outlasts_the_permission_to_read_its_link(self, machine):
         machine.write({"store/pw": "private", "d/a": "1", ".swarmignore": "d/data/pw"})

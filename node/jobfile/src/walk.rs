@@ -119,6 +119,24 @@ pub(super) struct ExcludePattern {
     anchored: bool,
 }
 
+impl ExcludePattern {
+    /// Whether the pattern starts with a link in `root`, through which it matches `location` or a directory around it.
+    fn matches_through_link(&self, root: &Path, location: &Path) -> bool {
+        let directories = Path::new(self.pattern.as_str()).ancestors().skip(1);
+        let mut links = directories
+            .filter(|it| self.anchored && it.file_name().is_some() && root.join(it).is_symlink());
+        links.any(|link| {
+            let target = root.join(link).canonicalize();
+            let rest = target.ok().and_then(|it| location.strip_prefix(it).ok());
+            rest.is_some_and(|it| {
+                link.join(it)
+                    .ancestors()
+                    .any(|it| self.pattern.matches_path_with(it, HIDDEN_MATCH_OPTIONS))
+            })
+        })
+    }
+}
+
 impl ExcludePatterns {
     pub(super) fn parse_pattern(
         value: &TomlValue<'_>,
@@ -152,13 +170,17 @@ impl ExcludePatterns {
             return false;
         };
         let relative = location.strip_prefix(&root).into_iter();
-        relative
-            .flat_map(Path::ancestors)
-            .filter(|it| it.file_name().is_some())
-            .map(Path::to_string_lossy)
-            .any(|it| {
-                self.matches(dir, &root, &it) || self.matches(&root.to_string_lossy(), &root, &it)
-            })
+        self.0
+            .iter()
+            .any(|it| it.matches_through_link(&root, &location))
+            || relative
+                .flat_map(Path::ancestors)
+                .filter(|it| it.file_name().is_some())
+                .map(Path::to_string_lossy)
+                .any(|it| {
+                    self.matches(dir, &root, &it)
+                        || self.matches(&root.to_string_lossy(), &root, &it)
+                })
     }
 
     /// Returns whether a path relative to `root` is excluded. `dir` is `root` as written in

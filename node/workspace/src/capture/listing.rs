@@ -136,6 +136,10 @@ impl WorkspacePlanner<'_> {
         let recorded = aliases
             .into_iter()
             .try_for_each(|it| self.selector.keep_on_demand(state_directory, it))
+            .and_then(|()| {
+                self.selector
+                    .keep_pattern_locations(state_directory, &self.working_directory)
+            })
             .and_then(|()| self.selector.sync_records());
         if let Err(error) = recorded {
             self.warnings.insert(format!(

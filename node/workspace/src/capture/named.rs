@@ -102,8 +102,11 @@ impl WorkspacePlanner<'_> {
                     uses,
                 )?;
             }
+            let prefix = word.pattern.literal_prefix();
+            let spelled = self.resolve_after_cd(base, &[directory_part(&prefix), b"."].concat());
+            let spelled_links = spelled.map_or_else(Vec::new, |it| self.file_system.links_of(&it));
             for path in matches {
-                self.add_match(base, &path, role, uses)?;
+                self.add_match(base, &path, role, &spelled_links, uses)?;
             }
         }
         // A cloned repository may have a link with the name of an option.
@@ -458,15 +461,17 @@ impl WorkspacePlanner<'_> {
     }
 
     /// Adds what a glob matches. It overrides no rule, since the shell may expand it elsewhere or not at all.
+    /// The `spelled_links` are those before its first wildcard.
     fn add_match(
         &mut self,
         base: &[u8],
         text: &[u8],
         role: WordRole,
+        spelled_links: &[(WorkspacePath, WorkspacePath)],
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         if let Some(resolved) = self.resolve_after_cd(base, text)
-            && self.is_withheld_unless_named(&resolved)?
+            && (self.is_withheld_unless_named(&resolved)? || self.leaves_by_delivered_link(&resolved, spelled_links))
             // These get an error that names the link.
             && self.untrusted_link(&resolved).is_none()
             && !matches!(self.classify(&resolved)?, NamedPath::Disguised { .. })
@@ -486,6 +491,27 @@ impl WorkspacePlanner<'_> {
             true => self.add_path(base, text, WordRole::OutputDirectory, uses),
             false => self.add_path(base, text, role, uses),
         }
+    }
+
+    /// Whether a task's link, other than the `spelled_links`, leads from the project to a file outside.
+    fn leaves_by_delivered_link(
+        &mut self,
+        resolved: &ResolvedPath,
+        spelled_links: &[(WorkspacePath, WorkspacePath)],
+    ) -> bool {
+        let path = &resolved.path;
+        if self.selector.is_in_project(path)
+            || path.mount_point().is_none()
+            || self.offered_share_of(path).is_some()
+        {
+            return false;
+        }
+        let mut links = self.file_system.links_of(resolved).into_iter();
+        links.any(|it| {
+            !spelled_links.contains(&it)
+                && self.selector.is_in_project(&it.0)
+                && self.selector.is_delivered_link(&it.0)
+        })
     }
 
     /// Adds text that may or may not be meant as a path. What is withheld becomes a placeholder.

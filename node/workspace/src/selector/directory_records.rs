@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::local_path;
-use crate::state::{directory_keys, own_state_directories, sync_record};
+use crate::state::{directory_keys, own_state_directories, postpone_expiry, sync_record};
 
 pub(super) struct DirectoryRecords {
     /// The subdirectory of the state directory that has the records.
@@ -41,7 +41,14 @@ impl DirectoryRecords {
         fs::create_dir_all(&records)?;
         for key in keys_of(directory) {
             let record = records.join(format!("{key}{}", blake3::hash(content)));
-            // It may exist, and must then not be empty for a moment.
+            if record
+                .metadata()
+                .is_ok_and(|it| it.len() == content.len() as u64)
+            {
+                postpone_expiry(&record);
+                continue;
+            }
+            // Another process may be writing it.
             let mut options = File::options();
             options.create(true).write(true).truncate(false);
             options.open(&record)?.write_all(content)?;

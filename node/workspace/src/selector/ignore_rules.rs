@@ -489,8 +489,8 @@ pub(super) fn normalize(line: &str) -> String {
 /// Whether an absolute pattern is valid and outside the system's directories. In a file, `/usr/lib` is
 /// more likely a part of the project.
 fn is_user_location(pattern: &str) -> bool {
-    let path = WorkspacePath::new(pattern.trim_start_matches('!').trim_end_matches('/'));
-    path.is_ok_and(|it| it.mount_point().is_some())
+    let path = WorkspacePath::new(pattern.trim_end_matches('/'));
+    (pattern.starts_with('!') || path.is_ok_and(|it| it.mount_point().is_some()))
         && PatternList::new(&WorkspacePath::root(), vec![pattern.to_owned()]).is_ok()
 }
 

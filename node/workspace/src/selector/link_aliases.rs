@@ -1,10 +1,20 @@
 //! Finds the other paths that a file has through the user's links to directories.
 //!
 //! Files are judged by their real location, but users write patterns for the paths that they see.
+//!
+//! Invariant: a link through which a job has excluded a file is recorded, so that its delivery and later jobs agree.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 
 use swarm_protocol::workspace::WorkspacePath;
 
+use super::directory_records::DirectoryRecords;
 use super::{links_of_logical_directory, local_path, real_path, to_workspace_path};
+
+/// The subdirectory of the state directory that has the recorded links of each working directory.
+pub const LINK_ALIASES_DIRECTORY: &str = "link-aliases";
 
 /// A symbolic link, and the real location of its target.
 type Link = (WorkspacePath, WorkspacePath);
@@ -15,6 +25,12 @@ pub(super) struct LinkAliases {
     used: Vec<Link>,
     /// Those in the working directory itself that leave it. Listed when first needed.
     top_level: Option<Vec<Link>>,
+    /// Each record has the path of a link and that of its target, each followed by a NUL.
+    records: DirectoryRecords,
+    /// What those have. Read when first needed.
+    recorded: Option<Vec<Link>>,
+    /// The links through which a pattern has matched.
+    matched: BTreeSet<Link>,
 }
 
 impl LinkAliases {
@@ -26,6 +42,9 @@ impl LinkAliases {
                 .filter(|(link, target)| !link.starts_with(target))
                 .collect(),
             top_level: None,
+            records: DirectoryRecords::new(LINK_ALIASES_DIRECTORY),
+            recorded: None,
+            matched: BTreeSet::new(),
         }
     }
 
@@ -40,9 +59,43 @@ impl LinkAliases {
         if self.top_level.is_none() && !path.starts_with(&self.working_directory) {
             self.top_level = Some(self.list_top_level());
         }
-        let links = self.used.iter().chain(self.top_level.iter().flatten());
+        if self.recorded.is_none() {
+            self.recorded = Some(self.read_records());
+        }
+        let others = [&self.top_level, &self.recorded]
+            .into_iter()
+            .flatten()
+            .flatten();
+        let links = self.used.iter().chain(others);
         let above = links.filter(|(_, target)| path != target && path.starts_with(target));
         above.cloned().collect()
+    }
+
+    /// Notes that a pattern excludes a file through this link.
+    pub(super) fn note_match(&mut self, link: Link) {
+        self.matched.insert(link);
+    }
+
+    /// Records the links that have been [noted](Self::note_match).
+    pub(super) fn record(&mut self, state_directory: &Path) -> io::Result<()> {
+        for (link, target) in std::mem::take(&mut self.matched) {
+            let record = [link.as_bytes(), b"\0", target.as_bytes(), b"\0"].concat();
+            self.records
+                .add(state_directory, &self.working_directory, &record)?;
+        }
+        Ok(())
+    }
+
+    fn read_records(&mut self) -> Vec<Link> {
+        let parse = |record: &Vec<u8>| {
+            let mut paths = record.split(|byte| *byte == 0).map(WorkspacePath::new);
+            Some((paths.next()?.ok()?, paths.next()?.ok()?))
+        };
+        self.records
+            .versions_in(&self.working_directory)
+            .iter()
+            .filter_map(parse)
+            .collect()
     }
 
     fn list_top_level(&self) -> Vec<Link> {

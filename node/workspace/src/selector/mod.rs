@@ -48,13 +48,14 @@ pub use self::ignore_rules::{
 use self::ignore_rules::{
     IgnoreRules, PatternSense, database_of_sidecar, is_credential_parent, original_of_copy,
 };
+pub use self::link_aliases::LINK_ALIASES_DIRECTORY;
 use self::link_aliases::LinkAliases;
 use self::on_demand::OnDemandRecords;
 pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY};
 use self::path_records::PathRecords;
 pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
-use crate::state::is_state_directory;
+use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
@@ -326,7 +327,9 @@ impl FileSelector {
     pub fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
         self.git_rules.is_ignored(path, is_directory)
             || original_of_copy(path).is_some()
-            || database_of_sidecar(path).is_some_and(|it| self.git_rules.is_ignored(&it, false))
+            || database_of_sidecar(path).is_some_and(|it| {
+                self.git_rules.is_ignored(&it, false) || self.on_demand.contains(&it)
+            })
             || self.on_demand.contains(path)
     }
 
@@ -405,6 +408,7 @@ impl FileSelector {
         state_directory: &Path,
         link: &WorkspacePath,
     ) -> std::io::Result<()> {
+        self.link_aliases.record(state_directory)?;
         self.ignore_rules.record_locations(state_directory, link)
     }
 
@@ -758,7 +762,7 @@ impl FileSelector {
         Ok(
             if is_credential(path) || (is_directory && has_other_jobs(path)) {
                 Some(WithheldFileReason::Credential)
-            } else if path.components().any(is_reserved_name) {
+            } else if path.components().any(is_reserved_name) || self.is_temporary_entry(path) {
                 Some(WithheldFileReason::Trash)
             } else if !is_directory && self.on_demand.is_withheld_link(path) {
                 Some(WithheldFileReason::PrivateHardLink)
@@ -772,6 +776,12 @@ impl FileSelector {
                     .then_some(WithheldFileReason::Excluded)
             },
         )
+    }
+
+    /// Whether a client has left an entry in the project, because `TMPDIR` is there.
+    fn is_temporary_entry(&self, path: &WorkspacePath) -> bool {
+        let prefix = TEMPORARY_DIRECTORY_PREFIX.as_bytes();
+        path.file_name().is_some_and(|it| it.starts_with(prefix)) && self.is_in_project(path)
     }
 
     /// Has the patterns for the paths through these `links` apply behind them too.
@@ -795,6 +805,7 @@ impl FileSelector {
                 self.ignore_rules
                     .excluding_directories(&alias, is_directory, named.as_ref())?;
             if !anchors.is_empty() {
+                self.link_aliases.note_match(link);
                 return Ok(true);
             }
         }
