@@ -300,6 +300,12 @@ class TestUndo:
         assert machine.read("disk/a") == "old\n"
 
     @pytest.mark.full
+    def test_trash_that_has_outlived_its_records_is_named(self, machine):
+        machine.write({"/srv/a": "1"})
+        machine.succeed("cd /srv; swarm run rm ::: a; rm -r ~/.local/state")
+
+        assert_failed(machine.run("cd /srv; swarm undo"), "/srv/.swarm-trash-")
+
     def test_link_in_the_trash_does_not_hide_a_writer(self, machine):
         machine.succeed("swarm run --name first --once 'echo 1 > log'; ln log copy")
         machine.succeed("swarm run rm ::: copy")

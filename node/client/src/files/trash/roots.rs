@@ -482,6 +482,13 @@ pub(in crate::files) fn find_displaced_run(
         .find(|run| run.is_dir())
 }
 
+/// A root around `directory` that has runs, but is unknown to the `main_root`.
+pub(in crate::files) fn find_orphaned_root(main_root: &Path, directory: &Path) -> Option<PathBuf> {
+    let known_roots = all_roots(main_root);
+    let mut roots = directory.ancestors().map(root_in);
+    roots.find(|root| !known_roots.contains(root) && !list_runs(root).is_empty())
+}
+
 fn root_in(parent: &Path) -> PathBuf {
     parent.join(format!(".{TRASH_NAME_PREFIX}{}", geteuid().as_raw()))
 }

@@ -27,7 +27,7 @@ use super::trash::log::{
     DeliveryRecord, LOG_NAME, LogEntry, OriginalFate, RecordedChange, UndoLog, UndoRecord,
     entries_since_undo,
 };
-use super::trash::roots::{find_displaced_run, list_runs};
+use super::trash::roots::{find_displaced_run, find_orphaned_root, list_runs};
 use super::trash::{DeliveredJob, RunTrash};
 use super::tree::{FileStatus, as_std_path, to_workspace_path};
 
@@ -89,6 +89,8 @@ pub enum UndoAction {
 pub enum UndoError {
     #[error("there is nothing to undo: no recent run has changed files in this directory")]
     NoRunHere {
+        /// A trash around the directory that has runs whose logs are gone, as after the end of a container.
+        orphaned_trash: Option<PathBuf>,
         /// The latest job that has changed files, and its directory.
         latest: Option<(String, PathBuf)>,
     },
@@ -275,7 +277,14 @@ impl UndoError {
     /// What the user can do about the error.
     pub fn hint(&self) -> Option<String> {
         match self {
-            Self::NoRunHere { latest } => latest.as_ref().map(|(job, directory)| {
+            Self::NoRunHere {
+                orphaned_trash: Some(trash),
+                ..
+            } => Some(format!(
+                "`{}` has the originals of runs whose records are gone; copy them back by hand",
+                sanitize(&trash.to_string_lossy())
+            )),
+            Self::NoRunHere { latest, .. } => latest.as_ref().map(|(job, directory)| {
                 let directory = sanitize(&directory.to_string_lossy());
                 format!("`swarm undo {job}` undoes the latest run, which was in `{directory}`")
             }),
@@ -343,7 +352,10 @@ fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
         .map(|(_, run)| run)
         .ok_or_else(|| match request.job {
             Some(reference) => UndoError::UnknownJob(sanitize(reference)),
-            None => UndoError::NoRunHere { latest },
+            None => UndoError::NoRunHere {
+                latest,
+                orphaned_trash: find_orphaned_root(request.trash, request.directory),
+            },
         })
 }
 

@@ -1409,7 +1409,10 @@ fn run_in_another_directory_is_only_named() {
     });
     assert!(matches!(
         result,
-        Err(UndoError::NoRunHere { latest: Some(_) })
+        Err(UndoError::NoRunHere {
+            latest: Some(_),
+            ..
+        })
     ));
     assert_eq!(run.files(), ["a=1"]);
 }
