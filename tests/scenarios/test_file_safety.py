@@ -380,9 +380,10 @@ class TestUndo:
         assert "cannot be copied to the trash" in run.stderr, str(run)
         assert not run.stdout.startswith("0") and "-wal" not in run.stdout
 
-    def test_journal_is_refused_if_its_moved_database_does_not_fit(self, machine):
-        line = """
-            cd d; head -c 11M /dev/zero > .db; echo 'mv .d${x}b b; echo frames > b-wal' > s
+    @pytest.mark.parametrize("step", ["b; echo frames > b-wal", "b-wal"])
+    def test_journal_is_refused_if_a_moved_file_does_not_fit(self, machine, step):
+        line = f"""
+            cd d; head -c 11M /dev/zero > .db; echo 'mv .d${{x}}b {step}' > s
             swarm run --once 'sh < s'; echo $?; ls -A
         """
 
@@ -4587,6 +4588,41 @@ class TestPlantedJournals:
         machine.succeed("swarm get @last . --force && test ! -e t/work.wal")
         machine.succeed("rm t/work; swarm undo")
         assert machine.read("t/work.wal") == "mine\n"
+
+    def test_forced_download_treats_a_database_and_its_journals_as_one(self, machine):
+        machine.write({"t/a": "checksumDUCK", "t/a.wal": "mine", "t/b": "checksumDUCK"})
+        before = machine.files("t")
+        self.download(machine, "touch a; echo checksumDUCK | tee b b.wal")
+
+        machine.succeed("swarm get @last . --force && test ! -e t/a.wal && swarm undo")
+        assert machine.files("t") == before
+
+    def test_forced_download_copies_an_original_with_another_name(self, machine):
+        machine.succeed("ln t/db other")
+        self.download(machine, "echo new > db")
+        machine.run("swarm get @last . --force; echo edit > other; swarm undo")
+
+        assert machine.read("t/db") == "rows\n"
+
+    def test_file_is_kept_if_its_neighbor_becomes_a_database(self, machine):
+        machine.write({"work": "text", "work.wal": "diary"})
+        assert_succeeded(self.run_script(machine, "echo checksumDUCK > work"))
+
+        machine.succeed("rm work.wal; grep -rx diary ~/.local/state/swarm/trash")
+
+    def test_undo_tells_a_planted_journal_from_the_one_that_it_has_removed(
+        self, machine
+    ):
+        machine.write({"t/db-wal": ""})
+        machine.succeed(
+            "touch -r t/db-wal time; swarm run --name first --once rm t/db t/db-wal"
+        )
+        assert_succeeded(
+            self.run_script(machine, "cp hot t/db-wal; touch -r time t/db-wal")
+        )
+
+        assert_failed(machine.run("swarm undo first"), "a database needs both")
+        assert not machine.path("t/db").exists()
 
     def test_database_is_not_moved_to_a_log_without_a_signature(self, machine):
         machine.write({"a": "checksumDUCK", "b.wal": "planted"})

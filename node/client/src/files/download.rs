@@ -33,7 +33,8 @@ use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 use super::apply::has_ignore_rules;
 use super::client_directories::{cache_locations, state_locations};
 use super::compound::{
-    database_of_journal, is_database, is_repository, journals_of, names_super_journal,
+    database_of_journal, is_database, is_hot_journal, is_repository, journals_of,
+    names_super_journal,
 };
 use super::destination::{create_destination, resolve_destination};
 use super::installations::{
@@ -208,6 +209,10 @@ impl DownloadTarget {
             refuse_dangling_ignore_file(&path)?;
             self.create_parents(&mut tree, &partial)?;
             self.refuse_symlink(&mut tree, &partial)?;
+            // An interrupted exchange has left a link to the replaced file there.
+            if tree.status(&partial)?.is_some_and(|it| it.links > 1) {
+                tree.remove_file(&partial)?;
+            }
             tree.open_or_create(&partial)
         };
         let mut file = open().map_err(|error| self.write_error(&error))?;
@@ -277,14 +282,20 @@ impl DownloadTarget {
             }
             self.record_for_later_jobs(&path, mode & 0o111 != 0)?;
             self.note_downloaded();
-            match old.zip(self.directory.replaced_files.as_ref()) {
-                Some((old, _)) if old.is_directory() => Err(io::ErrorKind::IsADirectory.into()),
-                Some((old, replaced)) => {
+            match (old, &self.directory.replaced_files) {
+                (Some(old), _) if old.is_directory() => Err(io::ErrorKind::IsADirectory.into()),
+                (Some(old), Some(replaced)) => {
                     replaced
                         .lock()
                         .replace(&mut self.tree(), (&partial, self.hash), (&path, old))
                 }
-                None => self.tree().rename(&partial, &path),
+                // An undo must take it away before it restores the database.
+                (None, Some(replaced)) if self.is_journal() => {
+                    replaced
+                        .lock()
+                        .create(&mut self.tree(), (&partial, self.hash), &path)
+                }
+                _ => self.tree().rename(&partial, &path),
             }
         };
         finish().map_err(|error| match error.kind() {
@@ -452,35 +463,34 @@ impl DownloadTarget {
         }
     }
 
-    /// Takes the user's journals away from the path of the database at `partial`, whose next query would
-    /// consume them. Fails unless they may be replaced.
+    /// Takes the user's journals away from `path` if the file there or at `partial` is a database, since the next
+    /// query would consume them. Fails unless they may be replaced.
     fn clear_journals(
         &self,
         path: &WorkspacePath,
         partial: &WorkspacePath,
         replace: bool,
     ) -> io::Result<()> {
-        if !is_database(partial) {
-            return Ok(());
-        }
         let mut tree = self.tree();
+        let mut journals = Vec::new();
         for journal in journals_of(path) {
             let status = tree.status(&journal).ok().flatten();
-            let Some(status) = status
-                .filter(|it| it.len > 0 && !it.is_directory() && !self.is_downloaded(&journal))
-            else {
-                continue;
-            };
-            match self.directory.replaced_files.as_ref().filter(|_| replace) {
-                Some(replaced) => replaced.lock().remove(&mut tree, &journal, status)?,
-                None => {
-                    return Err(io::Error::other(format!(
-                        "as a database, it would take the existing `{journal}` for its journal"
-                    )));
-                }
+            if let Some(status) = status.filter(|it| it.len > 0 && !it.is_directory())
+                && !self.is_downloaded(&journal)
+                && (is_database(partial) || is_database(path) || is_hot_journal(&journal))
+            {
+                journals.push((journal, status));
             }
         }
-        Ok(())
+        let Some((first, _)) = journals.first() else {
+            return Ok(());
+        };
+        match self.directory.replaced_files.as_ref().filter(|_| replace) {
+            Some(replaced) => replaced.lock().remove_journals(&mut tree, path, &journals),
+            None => Err(io::Error::other(format!(
+                "as a database, it would take the existing `{first}` for its journal"
+            ))),
+        }
     }
 
     /// Fails if the next query would change another file because of the journal at `partial`.

@@ -5,15 +5,17 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::PathBuf;
+use std::time::SystemTime;
 
+use rustix::fs::OFlags;
 use swarm_protocol::Hash;
-use swarm_protocol::workspace::WorkspacePath;
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, STAGING_PREFIX};
 
 use super::trash::budget::Eviction;
 use super::trash::log::{DeliveryRecord, Original, OriginalFate, RecordedChange, TaskResultId};
-use super::trash::{DeliveredJob, KeepError, RunTrash, TrashPurpose};
-use super::tree::{FileStatus, FileTree, to_workspace_path};
+use super::trash::{DeliveredJob, KeepError, RunTrash, TrashPurpose, spare_copy_path};
+use super::tree::{FileStatus, FileTree, LocalFileKind, to_workspace_path};
 
 /// The originals of one download, which is a run of its own for an undo.
 #[derive(Debug)]
@@ -35,13 +37,18 @@ impl ReplacedFiles {
         // A download has no journal, so this file never exists.
         let journal = std::path::absolute(trash_root.with_file_name("journals").join(&run_id))?;
         let is_excluded = FileSelector::without_project().is_excluded(&directory, true);
+        let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now = FileTime {
+            seconds: since_epoch.as_secs().cast_signed(),
+            nanoseconds: since_epoch.subsec_nanos(),
+        };
         Ok(Self {
             trash: RunTrash::for_run(trash_root, &run_id, true),
             delivery: DeliveryRecord {
                 job,
                 directory,
                 is_directory_excluded: matches!(is_excluded, Ok(true)),
-                started_at: None,
+                started_at: Some(now),
                 journal: to_workspace_path(&journal)?,
                 staging_prefix: format!("{STAGING_PREFIX}{run_id}-"),
                 follows_undo: false,
@@ -77,15 +84,52 @@ impl ReplacedFiles {
         self.end_change()
     }
 
-    /// Moves the file `old` at `path` to the trash.
-    pub(super) fn remove(
+    /// Moves the `journals` of a `database` to the trash, if that has room for the database too.
+    pub(super) fn remove_journals(
         &mut self,
         tree: &mut FileTree,
-        path: &WorkspacePath,
-        old: FileStatus,
+        database: &WorkspacePath,
+        journals: &[(WorkspacePath, FileStatus)],
     ) -> io::Result<()> {
-        let kept = self.log_change(tree, path, old, RecordedChange::Removed)?;
-        tree.rename_examined(path, &old, &kept)?;
+        let files = journals
+            .iter()
+            .map(|(_, it)| *it)
+            .chain(tree.status(database)?);
+        let room = self
+            .trash
+            .check_room(database, files.map(needed_bytes).sum());
+        room.map_err(|cause| not_kept(database, cause))?;
+        for (path, old) in journals {
+            let kept = self.log_change(tree, path, *old, RecordedChange::Removed)?;
+            tree.rename_examined(path, old, &kept)?;
+            self.end_change()?;
+        }
+        Ok(())
+    }
+
+    /// Renames `staged`, whose hash is `content`, to a free `path`, from which an undo removes it.
+    pub(super) fn create(
+        &mut self,
+        tree: &mut FileTree,
+        (staged, content): (&WorkspacePath, Hash),
+        path: &WorkspacePath,
+    ) -> io::Result<()> {
+        // Without a replaced file, the download is no run.
+        if self.count == 0 {
+            return tree.rename(staged, path);
+        }
+        let change = RecordedChange::Placed {
+            new: tree.status(staged)?.ok_or(io::ErrorKind::NotFound)?,
+            old: None,
+            content: Some(content),
+            is_excluded: matches!(
+                FileSelector::without_project().is_excluded(path, false),
+                Ok(true)
+            ),
+        };
+        let task = self.begin_change();
+        self.trash.log_change(tree, task, path, change)?;
+        tree.rename(staged, path)?;
         self.end_change()
     }
 
@@ -97,21 +141,19 @@ impl ReplacedFiles {
         old: FileStatus,
         describe: impl FnOnce(Original) -> RecordedChange,
     ) -> io::Result<WorkspacePath> {
-        if self.count == 0 {
-            self.evicted = self.trash.enforce_limits();
-        }
-        self.count += 1;
-        let task = TaskResultId(self.count);
-        self.trash.begin_batch(&self.delivery);
+        let task = self.begin_change();
+        let counted = FileStatus {
+            disk_bytes: needed_bytes(old),
+            ..old
+        };
         let kept = self
             .trash
-            .allot(task, path, &old, TrashPurpose::UnsentOriginal);
-        let kept = kept.map_err(|cause| match cause {
-            KeepError::NoRoom(_) => {
-                io::Error::other(format!("remove the existing `{path}` first, since {cause}"))
-            }
-            cause => cause.into_io(),
-        })?;
+            .allot(task, path, &counted, TrashPurpose::UnsentOriginal);
+        let kept = kept.map_err(|cause| not_kept(path, cause))?;
+        if has_other_names(&old) {
+            let mut source = tree.open(path, OFlags::RDONLY)?;
+            tree.copy_to(&mut source, &spare_copy_path(&kept)?, &old)?;
+        }
         let mut selector = FileSelector::without_project();
         let change = describe(Original {
             status: old,
@@ -126,6 +168,15 @@ impl ReplacedFiles {
         Ok(kept)
     }
 
+    fn begin_change(&mut self) -> TaskResultId {
+        if self.count == 0 {
+            self.evicted = self.trash.enforce_limits();
+        }
+        self.count += 1;
+        self.trash.begin_batch(&self.delivery);
+        TaskResultId(self.count)
+    }
+
     fn end_change(&mut self) -> io::Result<()> {
         let synced = self.trash.end_batch();
         self.evicted.extend(self.trash.take_evicted());
@@ -137,5 +188,23 @@ impl ReplacedFiles {
         let warnings = Eviction::warnings(&self.evicted);
         self.evicted.drain(..).for_each(Eviction::mark_reported);
         warnings
+    }
+}
+
+/// Whether an original needs a copy too, because it can still be edited through another hard link.
+fn has_other_names(file: &FileStatus) -> bool {
+    file.kind == LocalFileKind::Regular && file.links > 1
+}
+
+fn needed_bytes(file: FileStatus) -> u64 {
+    file.disk_bytes + if has_other_names(&file) { file.len } else { 0 }
+}
+
+fn not_kept(path: &WorkspacePath, cause: KeepError) -> io::Error {
+    match cause {
+        KeepError::NoRoom(_) => {
+            io::Error::other(format!("remove the existing `{path}` first, since {cause}"))
+        }
+        cause => cause.into_io(),
     }
 }

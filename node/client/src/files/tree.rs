@@ -19,6 +19,7 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use super::apply::{interruption_point, with_suffix};
 use super::attributes::{FileAttributes, FileOwner};
+use super::compound::journals_of;
 
 /// Maximum number of cached directory descriptors, well below macOS's default limit of 256.
 const OPEN_DIRECTORIES_MAX: usize = 64;
@@ -404,7 +405,11 @@ impl FileTree {
     ) -> io::Result<WorkspacePath> {
         let mut candidate = with_suffix(path, suffix)?;
         let mut number = 1_u64;
-        while self.status(&candidate)?.is_some() {
+        // A task may have planted a journal for the name that a database is about to get.
+        let has_journal = |it: &WorkspacePath| {
+            !suffix.is_empty() && journals_of(it).iter().any(|it| as_std_path(it).exists())
+        };
+        while self.status(&candidate)?.is_some() || has_journal(&candidate) {
             number += 1;
             candidate = with_suffix(path, &format!("{suffix}.{number}"))?;
         }

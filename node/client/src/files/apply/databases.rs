@@ -11,8 +11,8 @@ use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::compound::{
-    database_companions, database_of_journal, has_journal_signature, is_hot_journal,
-    journal_of_index, names_super_journal,
+    database_companions, database_of_journal, has_journal_signature, is_database, is_hot_journal,
+    journal_of_index, journals_of, names_super_journal,
 };
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{OriginalFate, RecordedChange};
@@ -128,12 +128,24 @@ impl ChangeApplier {
         }
         // Opening a new database deletes whatever has the name of its journal.
         let new_files = plan.all_placements().filter(|it| it.replaces.is_none());
-        let new_databases = new_files.filter(|it| database_of_journal(&it.path).is_none());
-        for journal in new_databases.flat_map(|it| database_companions(&it.path)) {
+        let new_files = new_files
+            .map(|it| &it.path)
+            .filter(|it| database_of_journal(it).is_none());
+        let has_journal_name =
+            |path: &WorkspacePath| journals_of(path).iter().any(|it| as_std_path(it).is_file());
+        let converted = replaced.clone().filter(|(path, staged)| {
+            has_journal_name(path) && is_database(staged) && !is_database(path)
+        });
+        for journal in BTreeSet::from_iter(
+            new_files
+                .chain(converted.map(|(path, _)| path))
+                .flat_map(journals_of),
+        ) {
             if as_std_path(&journal).is_file() && !is_kept_anyway(&journal) {
                 self.keep_snapshot(context, plan, &journal)?;
             }
         }
+        let mut journaled = BTreeSet::new();
         for (journal, staged) in replaced.clone().chain(appended) {
             let Some(database) = database_of_journal(journal) else {
                 continue;
@@ -153,41 +165,43 @@ impl ChangeApplier {
                     self.keep_snapshot(context, plan, path)?;
                 }
             }
-            self.check_room_for_database(plan, &database)?;
+            journaled.insert(database);
         }
-        Ok(())
+        self.check_room_for_databases(plan, &journaled)
     }
 
-    /// Fails unless the trash can take the files of a database that a plan removes or replaces. One that had
-    /// to stay would be left beside the task's journal.
-    fn check_room_for_database(
+    /// Fails unless the trash can take the unsent files that a plan removes or replaces among those of the `journaled`
+    /// databases, and a copy of each that it moves to such a name. The next query would destroy one that it lacks.
+    fn check_room_for_databases(
         &mut self,
         plan: &TaskPlan,
-        database: &WorkspacePath,
+        journaled: &BTreeSet<WorkspacePath>,
     ) -> Result<(), ApplyError> {
+        let arriving = plan.linked_databases();
+        if journaled.is_empty() && arriving.is_empty() {
+            return Ok(());
+        }
+        let moved = BTreeSet::from_iter(plan.link_sources.iter().map(|(_, source)| source));
         let removed = plan.removals.iter().map(|step| (&step.path, step.file));
         let mut bytes = 0;
         for (path, file) in removed.chain(plan.displaced_files()) {
-            let is_part = path == database || database_of_journal(path).as_ref() == Some(database);
-            let is_moved = plan.link_sources.iter().any(|(_, source)| source == path);
-            // A file that becomes the database is copied.
-            let arrives = || {
-                let mut placements = plan.all_placements().filter(|it| it.path == *database);
-                placements.any(|it| {
-                    plan.link_sources
-                        .contains(&(it.staged.clone(), path.clone()))
-                })
+            let needs_room = match moved.contains(path) {
+                true => arriving.contains(&path),
+                false => {
+                    journaled.contains(path)
+                        || database_of_journal(path).is_some_and(|it| journaled.contains(&it))
+                }
             };
-            let needs_room = if is_moved { arrives() } else { is_part };
             if needs_room && file.is_only_copy && self.has_inode(path, file.status.inode) {
                 bytes += file.status.disk_bytes;
+                let room = self.trash.lock().check_room(path, bytes);
+                room.map_err(|cause| ApplyError::DatabaseNotKept {
+                    path: path.clone(),
+                    source: io::Error::other(cause),
+                })?;
             }
         }
-        let room = self.trash.lock().check_room(database, bytes);
-        room.map_err(|cause| ApplyError::DatabaseNotKept {
-            path: database.clone(),
-            source: io::Error::other(cause),
-        })
+        Ok(())
     }
 
     /// Removes the database of the journal that a step places, if the plan does that. Returns whether the step

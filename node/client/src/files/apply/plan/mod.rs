@@ -357,7 +357,11 @@ impl TaskPlanner<'_> {
         for (reported, local) in [database, (reported.clone(), local.clone())] {
             let entry = self.manifest.entry(self.result.task, &reported);
             let is_sent = entry.is_some_and(|it| !FileVersion::of(it).is_stamped());
-            let is_from_task = entry.is_none() && self.earlier_claim(&local).is_some();
+            let is_from_task = entry.is_none()
+                && self.earlier_claim(&local).is_some_and(|claim| {
+                    // That task may have moved an unsent file there.
+                    !matches!(claim.effect, ClaimedEffect::Wrote(version) if version.is_stamped())
+                });
             if !is_sent && !is_from_task {
                 self.plan.unsent_databases.push(local);
             }

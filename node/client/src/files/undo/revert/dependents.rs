@@ -197,6 +197,10 @@ impl<'a> DependentFileFinder<'a> {
         if let Some(times) = self.touched_files.get(path) {
             return !times.contains(&status.modified);
         }
+        // Another run may have given its own journal the time of the one that this run has removed.
+        if database_of_journal(path).is_some() && index.is_other_than_removed(path, &status) {
+            return true;
+        }
         // Such a file is not restored, so its companions must not be either.
         if let Some(RecordedChange::Placed {
             new,

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::IGNORE_FILE_NAME;
 
-use crate::files::trash::log::{LogEntry, RecordedChange, UndoRecord};
+use crate::files::trash::log::{LogEntry, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// Tells a file from one with the same inode number on another file system.
@@ -33,6 +33,8 @@ pub(super) struct UndoLogIndex<'a> {
     pub(super) link_counts: HashMap<FileIdentity, u64>,
     /// The last change that has renamed a file or cache to each path.
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
+    /// The size of the file that the run has removed from each path at which it has put nothing afterwards.
+    removed_lengths: HashMap<&'a WorkspacePath, u64>,
     /// The modification times that the run has found or left at each path.
     pub(super) logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
     /// The modification times that the run has given each inode, through any of its names.
@@ -125,6 +127,19 @@ impl<'a> UndoLogIndex<'a> {
         status.links > BTreeSet::from_iter(names.into_iter().flatten()).len() as u64
     }
 
+    /// Whether the run has ended by removing the file at `path`, and the one with this `status` cannot be that.
+    pub(super) fn is_other_than_removed(&self, path: &WorkspacePath, status: &FileStatus) -> bool {
+        let is_other_inode = || {
+            !self
+                .paths_by_inode
+                .contains_key(&self.identity(path, status))
+                && FileTree::default().has_stable_inodes(path)
+        };
+        self.removed_lengths
+            .get(path)
+            .is_some_and(|len| *len != status.len || is_other_inode())
+    }
+
     /// Whether `path` was logged in a later job than the first one that changed `other`. A Python
     /// program may have put anything there in between, with any modification time.
     pub(super) fn is_logged_after(&self, path: &WorkspacePath, other: &WorkspacePath) -> bool {
@@ -148,6 +163,12 @@ impl<'a> UndoLogIndex<'a> {
     fn add_change(&mut self, path: &'a WorkspacePath, change: &'a RecordedChange) {
         let device = self.devices[path];
         let identity = |inode| FileIdentity { device, inode };
+        match change {
+            RecordedChange::Removed(old) if matches!(old.fate, OriginalFate::Kept(_)) => {
+                self.removed_lengths.insert(path, old.status.len)
+            }
+            _ => self.removed_lengths.remove(path),
+        };
         let times = self.logged_times.entry(path).or_default();
         if let Some(old) = change.original() {
             times.push(old.status.modified);

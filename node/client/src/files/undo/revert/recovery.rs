@@ -12,6 +12,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{IGNORE_FILE_NAME, RECOVERY_DIRECTORY_PREFIX, RECOVERY_PATTERNS};
 
 use super::{PendingChange, RunReverter, SkipReason};
+use crate::files::compound::database_of_journal;
 use crate::files::trash::log::{
     LogEntry, RecordState, RecordedChange, UndoRecord, entries_since_undo,
 };
@@ -35,6 +36,8 @@ impl RunReverter<'_> {
         }
         let mut directories = HashMap::new();
         let mut locations = HashMap::new();
+        let database_or_self =
+            |path: &WorkspacePath| database_of_journal(path).unwrap_or_else(|| path.clone());
         let mut first_tasks = HashMap::new();
         for entry in entries_since_undo(self.entries) {
             if let UndoRecord::Change {
@@ -42,7 +45,7 @@ impl RunReverter<'_> {
             } = &entry.record
                 && !matches!(**change, RecordedChange::Metadata { .. })
             {
-                first_tasks.entry(path).or_insert(*task);
+                first_tasks.entry(database_or_self(path)).or_insert(*task);
             }
         }
         // The earliest version of a path gets its name.
@@ -50,7 +53,7 @@ impl RunReverter<'_> {
             let Some(original) = self.original_in_trash(change) else {
                 continue;
             };
-            let subdirectory = match first_tasks.get(change.path) {
+            let subdirectory = match first_tasks.get(&database_or_self(change.path)) {
                 Some(first) if *first != change.task => {
                     format!("{INTERMEDIATE_DIRECTORY_PREFIX}{:x}", change.task.0)
                 }
