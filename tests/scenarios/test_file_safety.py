@@ -4330,6 +4330,33 @@ class TestUnnamedFiles:
             machine.run("swarm run grep -r private ::: runs/latest"), "excluded"
         )
 
+    def test_pattern_applies_to_the_first_match_behind_a_link(self, machine):
+        machine.write(
+            {"../disk/a.csv": "private", "runs/a": "1", ".swarmignore": "*.csv"}
+        )
+        machine.succeed("ln -s ~/disk runs/latest")
+
+        assert "a.csv (" not in self.sent(machine, "--once 'ls runs/latest/*'")
+
+    @pytest.mark.parametrize(
+        "link, cause", [(".env", "credentials"), ("cfg", "excluded")]
+    )
+    def test_target_of_a_withheld_link_is_not_sent_on_request(
+        self, machine, link, cause
+    ):
+        machine.write(
+            {"prod.conf": "private", "d/step": f"cat d/{link}", ".swarmignore": "cfg"}
+        )
+        machine.succeed(f"ln -s ../prod.conf d/{link}")
+
+        assert_failed(machine.run("swarm run --once 'sh < d/step'"), cause)
+
+    def test_pattern_applies_behind_a_link_to_a_name_in_another_encoding(self, machine):
+        machine.write({".swarmignore": "data/pw"})
+        machine.succeed(r"mkdir $'\xff'; ln -s $'\xff' data; echo private > data/pw")
+
+        assert "pw (" not in self.sent(machine, "--once true")
+
     def test_pattern_outlasts_the_permission_to_read_its_link(self, machine):
         machine.write({"store/pw": "private", "d/a": "1", ".swarmignore": "d/data/pw"})
         machine.succeed("ln -s ../store d/data; swarm run --once chmod 644 d")

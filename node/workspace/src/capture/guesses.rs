@@ -57,6 +57,8 @@ impl WorkspacePlanner<'_> {
         {
             return Ok(false);
         }
+        let links = self.file_system.links_of(resolved);
+        self.selector.apply_patterns_through(&links);
         Ok(self.selector.is_within_credential(path)
             || self.selector.is_excluded(path, resolved.is_directory())?)
     }

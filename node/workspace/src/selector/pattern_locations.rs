@@ -123,8 +123,10 @@ impl PatternLocator {
             }
             rest => rest.starts_with('/'),
         };
-        let directory = local_path(location).to_str().filter(|_| is_applicable)?;
-        let located = git_syntax::escape(directory.trim_end_matches('/')) + rest;
+        let directory = is_applicable.then(|| local_path(location).to_string_lossy())?;
+        // A name in another encoding cannot be spelled.
+        let escaped = git_syntax::escape(directory.trim_end_matches('/'));
+        let located = escaped.replace(char::REPLACEMENT_CHARACTER, "?*") + rest;
         // For a project below `/data`, the pattern `/data/**` means its own directory of that name.
         let matches_project = || {
             let mut builder = GitignoreBuilder::new("/");
