@@ -4624,6 +4624,19 @@ class TestPlantedJournals:
         machine.succeed("swarm get @last . --force && test ! -e t/a.wal && swarm undo")
         assert machine.files("t") == before
 
+    def test_replaced_database_is_recovered_with_its_journal(self, machine):
+        machine.write({"t/a": "checksumDUCK", "t/a.wal": "mine"})
+        self.download(machine, "echo checksumDUCK | tee a a.wal")
+        machine.run("swarm get @last . --force; echo later >> t/a; swarm undo --force")
+
+        machine.succeed("cd swarm-originals-*/files/t; ls a a.wal")
+
+    def test_forced_download_leaves_an_open_database(self, machine):
+        machine.write({"t/a": "checksumDUCK"})
+        self.download(machine, "echo new > a")
+
+        assert_failed(machine.run("swarm get @last . --force 3>> t/a"), "database open")
+
     def test_forced_download_copies_an_original_with_another_name(self, machine):
         machine.succeed("ln t/db other")
         self.download(machine, "echo new > db")

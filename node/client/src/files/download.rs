@@ -30,7 +30,7 @@ use swarm_workspace::selector::{
 };
 use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
-use super::apply::has_ignore_rules;
+use super::apply::{has_ignore_rules, has_open_companion, is_open_for_writing};
 use super::client_directories::{cache_locations, state_locations};
 use super::compound::{
     database_of_journal, is_database, is_hot_journal, is_repository, journals_of,
@@ -472,6 +472,9 @@ impl DownloadTarget {
         replace: bool,
     ) -> io::Result<()> {
         let mut tree = self.tree();
+        if is_database(path) && (has_open_companion(path) || is_open_for_writing(&mut tree, path)) {
+            return Err(io::Error::other("a program has this database open"));
+        }
         let mut journals = Vec::new();
         for journal in journals_of(path) {
             let status = tree.status(&journal).ok().flatten();

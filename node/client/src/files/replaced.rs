@@ -2,6 +2,7 @@
 //!
 //! Invariant: a file that does not fit into the trash is not replaced.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::PathBuf;
@@ -12,6 +13,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, STAGING_PREFIX};
 
+use super::compound::database_of_journal;
 use super::trash::budget::Eviction;
 use super::trash::log::{DeliveryRecord, Original, OriginalFate, RecordedChange, TaskResultId};
 use super::trash::{DeliveredJob, KeepError, RunTrash, TrashPurpose, spare_copy_path};
@@ -22,7 +24,7 @@ use super::tree::{FileStatus, FileTree, LocalFileKind, to_workspace_path};
 pub(super) struct ReplacedFiles {
     trash: RunTrash,
     delivery: DeliveryRecord,
-    count: u64,
+    has_changes: bool,
     evicted: Vec<Eviction>,
 }
 
@@ -54,7 +56,7 @@ impl ReplacedFiles {
                 follows_undo: false,
                 follows_deleted_log: false,
             },
-            count: 0,
+            has_changes: false,
             evicted: Vec::new(),
         })
     }
@@ -115,7 +117,7 @@ impl ReplacedFiles {
         path: &WorkspacePath,
     ) -> io::Result<()> {
         // Without a replaced file, the download is no run.
-        if self.count == 0 {
+        if !self.has_changes {
             return tree.rename(staged, path);
         }
         let change = RecordedChange::Placed {
@@ -127,7 +129,7 @@ impl ReplacedFiles {
                 Ok(true)
             ),
         };
-        let task = self.begin_change();
+        let task = self.begin_change(path);
         self.trash.log_change(tree, task, path, change)?;
         tree.rename(staged, path)?;
         self.end_change()
@@ -141,7 +143,7 @@ impl ReplacedFiles {
         old: FileStatus,
         describe: impl FnOnce(Original) -> RecordedChange,
     ) -> io::Result<WorkspacePath> {
-        let task = self.begin_change();
+        let task = self.begin_change(path);
         let counted = FileStatus {
             disk_bytes: needed_bytes(old),
             ..old
@@ -160,7 +162,7 @@ impl ReplacedFiles {
             fate: OriginalFate::Kept(kept.clone()),
             was_excluded: matches!(selector.is_excluded(path, false), Ok(true)),
             was_ignored: selector.has_ignored_path(path),
-            excluded_entries: Default::default(),
+            excluded_entries: BTreeSet::new(),
             copy: None,
             content: None,
         });
@@ -168,13 +170,17 @@ impl ReplacedFiles {
         Ok(kept)
     }
 
-    fn begin_change(&mut self) -> TaskResultId {
-        if self.count == 0 {
+    /// Returns the id of a change at `path`. A database shares it with its journals, which are undone together.
+    fn begin_change(&mut self, path: &WorkspacePath) -> TaskResultId {
+        if !std::mem::replace(&mut self.has_changes, true) {
             self.evicted = self.trash.enforce_limits();
         }
-        self.count += 1;
         self.trash.begin_batch(&self.delivery);
-        TaskResultId(self.count)
+        let database = database_of_journal(path);
+        let hash = Hash::of(database.as_ref().unwrap_or(path).as_bytes());
+        TaskResultId(u64::from_be_bytes(std::array::from_fn(|index| {
+            hash.as_bytes()[index]
+        })))
     }
 
     fn end_change(&mut self) -> io::Result<()> {
