@@ -391,6 +391,28 @@ class TestUndo:
         assert "cannot be copied to the trash" in run.stderr, str(run)
         assert not run.stdout.startswith("0") and "-wal" not in run.stdout
 
+    def test_journals_are_refused_if_their_databases_do_not_fit_together(self, machine):
+        line = """
+            cd d; for f in .a .b; do head -c 6M /dev/zero > $f; done
+            echo 'for f in .[ab]; do echo > new; mv new $f; echo frames > $f-wal; done' > s
+            swarm run --once 'sh < s'; echo $?; ls -A
+        """
+
+        run = machine.start(line, mounts=SMALL_DISK).wait()
+        assert "cannot be copied to the trash" in run.stderr, str(run)
+        assert not run.stdout.startswith("0") and "-wal" not in run.stdout
+
+    def test_journal_is_refused_if_the_database_at_its_destination_does_not_fit(
+        self, machine
+    ):
+        machine.write({"db": "small"})
+        job = machine.detach("--once 'echo frames > db-wal'")
+        line = f"head -c 11M /dev/zero > d/db; swarm attach {job} --to d; ls -A d"
+
+        run = machine.start(line, mounts=SMALL_DISK).wait()
+        assert "cannot be copied to the trash" in run.stderr, str(run)
+        assert "-wal" not in run.stdout
+
     @pytest.mark.full
     def test_file_that_the_user_took_from_the_trash_evicts_nothing(self, machine):
         line = """

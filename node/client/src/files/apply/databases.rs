@@ -2,7 +2,7 @@
 //!
 //! See also: `policy` refuses a result that would separate the two.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
@@ -167,41 +167,52 @@ impl ChangeApplier {
             }
             journaled.insert(database);
         }
-        self.check_room_for_databases(plan, &journaled)
+        self.check_room_for_databases(plan, journaled)
     }
 
-    /// Fails unless the trash can take the unsent files that a plan removes or replaces among those of the `journaled`
-    /// databases, and a copy of each that it moves to such a name. The next query would destroy one that it lacks.
+    /// Fails if a plan takes away an unsent file of a database that has a journal, or moves one to such a name, and
+    /// the trash cannot take all of the plan's originals. If that file were the one to be left out, the next query
+    /// would destroy it. The plan writes to the journals of the `journaled` databases.
     fn check_room_for_databases(
         &mut self,
         plan: &TaskPlan,
-        journaled: &BTreeSet<WorkspacePath>,
+        mut journaled: BTreeSet<WorkspacePath>,
     ) -> Result<(), ApplyError> {
+        let outdated = plan.outdated_journals();
+        let hot_journals = outdated.iter().filter(|it| is_hot_journal(&it.path));
+        journaled.extend(hot_journals.filter_map(|it| database_of_journal(&it.path)));
         let arriving = plan.linked_databases();
         if journaled.is_empty() && arriving.is_empty() {
             return Ok(());
         }
         let moved = BTreeSet::from_iter(plan.link_sources.iter().map(|(_, source)| source));
         let removed = plan.removals.iter().map(|step| (&step.path, step.file));
-        let mut bytes = 0;
-        for (path, file) in removed.chain(plan.displaced_files()) {
-            let needs_room = match moved.contains(path) {
-                true => arriving.contains(&path),
-                false => {
-                    journaled.contains(path)
-                        || database_of_journal(path).is_some_and(|it| journaled.contains(&it))
-                }
-            };
-            if needs_room && file.is_only_copy && self.has_inode(path, file.status.inode) {
-                bytes += file.status.disk_bytes;
-                let room = self.trash.lock().check_room(path, bytes);
-                room.map_err(|cause| ApplyError::DatabaseNotKept {
-                    path: path.clone(),
-                    source: io::Error::other(cause),
-                })?;
+        let originals = BTreeMap::from_iter(removed.chain(plan.displaced_files()));
+        let (mut bytes, mut endangered) = (0, None);
+        for (path, file) in originals {
+            let is_arriving = arriving.contains(&path);
+            if (moved.contains(path) && !is_arriving) || !self.has_inode(path, file.status.inode) {
+                continue;
+            }
+            // A copy has no holes.
+            bytes += file
+                .status
+                .disk_bytes
+                .max(if is_arriving { file.status.len } else { 0 });
+            let is_part = journaled.contains(path)
+                || database_of_journal(path).is_some_and(|it| journaled.contains(&it));
+            if file.is_only_copy && (is_part || is_arriving) {
+                endangered.get_or_insert(path);
             }
         }
-        Ok(())
+        let Some(path) = endangered else {
+            return Ok(());
+        };
+        let room = self.trash.lock().check_room(path, bytes);
+        room.map_err(|cause| ApplyError::DatabaseNotKept {
+            path: path.clone(),
+            source: io::Error::other(cause),
+        })
     }
 
     /// Removes the database of the journal that a step places, if the plan does that. Returns whether the step

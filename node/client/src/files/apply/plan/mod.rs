@@ -29,7 +29,7 @@ use super::problem::{ConflictCause, ConflictResolution, ProblemKind, Refusal};
 use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
-use crate::files::compound::{database_of_journal, is_hot_journal};
+use crate::files::compound::{database_of_journal, is_hot_journal, journals_of};
 use crate::files::installations::{environment_extended_by, environment_marked_by};
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
@@ -351,13 +351,23 @@ impl TaskPlanner<'_> {
     /// The next program that opens a database merges a task's journal into it, which is an overwrite.
     fn note_unsent_database(&mut self, change: &AcceptedChange<'_>) {
         let (reported, local) = (&change.change.path, &change.target);
-        let Some(database) = database_of_journal(reported).zip(database_of_journal(local)) else {
-            return;
+        let files = match database_of_journal(reported).zip(database_of_journal(local)) {
+            Some(database) => vec![database, (reported.clone(), local.clone())],
+            // A new database deletes whatever has the name of its journal.
+            None if change.baseline.is_none() => {
+                let journals = journals_of(reported).into_iter().zip(journals_of(local));
+                journals
+                    .filter(|(_, local)| as_std_path(local).is_file())
+                    .collect()
+            }
+            None => return,
         };
-        for (reported, local) in [database, (reported.clone(), local.clone())] {
+        for (reported, local) in files {
             let entry = self.manifest.entry(self.result.task, &reported);
-            let is_sent = entry.is_some_and(|it| !FileVersion::of(it).is_stamped());
-            let is_from_task = entry.is_none()
+            // At another destination, it is another file than the one that was sent.
+            let is_sent =
+                local == reported && entry.is_some_and(|it| !FileVersion::of(it).is_stamped());
+            let is_from_task = (entry.is_none() || local != reported)
                 && self.earlier_claim(&local).is_some_and(|claim| {
                     // That task may have moved an unsent file there.
                     !matches!(claim.effect, ClaimedEffect::Wrote(version) if version.is_stamped())
