@@ -1142,6 +1142,21 @@ class TestUndo:
         )
         assert set(machine.files()) == {f"moved/f{number}" for number in range(1, 501)}
 
+    @pytest.mark.parametrize(
+        "rules",
+        [
+            "echo b > .swarmignore",
+            "echo b > .swarmignore; chmod 0 .swarmignore",
+            "echo '*' >> d/.swarmignore; mv b d",
+        ],
+    )
+    def test_file_that_the_task_has_excluded_moves_back(self, machine, rules):
+        machine.write({"a": "1", "d/c": "2", "step": f"mv a b; {rules}"})
+        before = machine.files()
+
+        machine.succeed("swarm run --once 'sh < step'; swarm undo")
+        assert machine.files() == before
+
 
 class TestDatabasesAndRepositories:
     # With a third argument, it leaves its changes in the write-ahead log.

@@ -18,7 +18,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath, is_cache_name, is_trash_name};
-use swarm_workspace::selector::is_ignore_file;
+use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
 use super::error::duplicate;
 use super::journal::{JournalRecord, ResultKey};
@@ -301,6 +301,7 @@ impl ChangeApplier {
         self.keep_journaled_databases(context, plan)?;
         for step in &plan.appends {
             self.append(context, step, undo)?;
+            self.reload_rules_after(&step.path);
         }
         let ignore_files = Vec::from_iter(
             plan.placements
@@ -603,7 +604,7 @@ impl ChangeApplier {
     }
 
     fn place(&mut self, context: &PlanContext<'_>, step: &PlacementStep) -> Result<(), ApplyError> {
-        match self.try_place(context, step) {
+        let placed = match self.try_place(context, step) {
             // The second attempt sees the user's file, and reports the conflict.
             Err(ApplyError::File { source, .. })
                 if ConcurrentChangeError::is_in(&source)
@@ -612,6 +613,15 @@ impl ChangeApplier {
                 self.try_place(context, step)
             }
             placed => placed,
+        };
+        self.reload_rules_after(&step.path);
+        placed
+    }
+
+    /// An undo must know which files a result has excluded itself, or it would take that for the user's wish.
+    fn reload_rules_after(&mut self, changed: &WorkspacePath) {
+        if is_ignore_file(changed) {
+            self.selector = FileSelector::for_ignore_files(&self.delivery.directory);
         }
     }
 

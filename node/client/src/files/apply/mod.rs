@@ -169,9 +169,9 @@ pub struct ChangeApplier {
     policy_context: PolicyContext,
     spellings: SpellingChecker,
     delivered_links: DeliveredLinks,
-    /// Knows the ignore files as they were when the batch first needed them.
+    /// Knows the ignore files as they were when the batch first needed them, or last changed one.
     selector: FileSelector,
-    /// The same for the job's working directory, even if the results go elsewhere.
+    /// The selector for the job's working directory, even if the results go elsewhere.
     workspace_selector: FileSelector,
     /// Once a result has changed an ignore file, knows it as it was before.
     former_selector: Option<FileSelector>,
