@@ -1157,6 +1157,15 @@ class TestUndo:
         machine.succeed("swarm run --once 'sh < step'; swarm undo")
         assert machine.files() == before
 
+    def test_pattern_stays_for_a_newer_file_behind_a_link(self, machine):
+        machine.write({"../d/other": "", ".swarmignore": "x\n"})
+        machine.succeed("ln -s ../d data")
+        machine.succeed("swarm run --once 'echo data/pw >> .swarmignore'")
+        machine.write({"../d/pw": "private"})
+
+        assert_failed(machine.run("swarm undo"), ".swarmignore")
+        assert "data/pw" in machine.read(".swarmignore")
+
 
 class TestDatabasesAndRepositories:
     # With a third argument, it leaves its changes in the write-ahead log.

@@ -144,9 +144,15 @@ impl RunReverter<'_> {
         };
         let with_changed_rules = self.directories_with_changed_rules(change);
         let mut selector = FileSelector::without_project();
-        let entries = WalkDir::new(as_std_path(directory)).into_iter();
+        // Patterns apply behind links too.
+        let entries = WalkDir::new(as_std_path(directory)).follow_links(true);
+        let may_rely_on_rules = |entry: &DirEntry| {
+            entry.path() != as_std_path(ignore_file)
+                && !self.is_known(entry, ignore_file, written_at)
+        };
         for entry in entries
-            .filter_entry(|it| !self.is_known(it, ignore_file, written_at))
+            .into_iter()
+            .filter_entry(may_rely_on_rules)
             .flatten()
         {
             let path = to_workspace_path(entry.path())?;
