@@ -1166,6 +1166,13 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), ".swarmignore")
         assert "data/pw" in machine.read(".swarmignore")
 
+    def test_patterns_above_the_entered_link_apply_from_elsewhere(self, machine):
+        machine.write({"/srv/p/.gitignore": "raw\n", "/srv/p/raw": "private"})
+        machine.succeed("ln -s /srv ~/work; cd ~/work/p; swarm run --once mv raw pw")
+        machine.write({"../.swarmignore": "pw\n"})
+
+        assert_failed(machine.run("swarm undo mv"), "would not exclude")
+
 
 class TestDatabasesAndRepositories:
     # With a third argument, it leaves its changes in the write-ahead log.

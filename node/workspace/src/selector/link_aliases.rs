@@ -29,22 +29,21 @@ pub(super) struct LinkAliases {
     records: DirectoryRecords,
     /// What those have. Read when first needed.
     recorded: Option<Vec<Link>>,
-    /// The links through which a pattern has matched.
-    matched: BTreeSet<Link>,
+    /// The links through which a pattern has matched, and those that only the user's shell knows of.
+    unrecorded: BTreeSet<Link>,
 }
 
 impl LinkAliases {
     pub(super) fn new(working_directory: &WorkspacePath) -> Self {
+        let mut entry_links = links_of_logical_directory(working_directory);
+        entry_links.retain(|(link, target)| !link.starts_with(target));
         Self {
             working_directory: working_directory.clone(),
-            used: links_of_logical_directory(working_directory)
-                .into_iter()
-                .filter(|(link, target)| !link.starts_with(target))
-                .collect(),
+            used: entry_links.clone(),
             top_level: None,
             records: DirectoryRecords::new(LINK_ALIASES_DIRECTORY),
             recorded: None,
-            matched: BTreeSet::new(),
+            unrecorded: BTreeSet::from_iter(entry_links),
         }
     }
 
@@ -73,12 +72,12 @@ impl LinkAliases {
 
     /// Notes that a pattern excludes a file through this link.
     pub(super) fn note_match(&mut self, link: Link) {
-        self.matched.insert(link);
+        self.unrecorded.insert(link);
     }
 
-    /// Records the links that have been [noted](Self::note_match).
+    /// Records the links to the working directory, and those that have been [noted](Self::note_match).
     pub(super) fn record(&mut self, state_directory: &Path) -> io::Result<()> {
-        for (link, target) in std::mem::take(&mut self.matched) {
+        for (link, target) in std::mem::take(&mut self.unrecorded) {
             let record = [link.as_bytes(), b"\0", target.as_bytes(), b"\0"].concat();
             self.records
                 .add(state_directory, &self.working_directory, &record)?;
