@@ -4489,6 +4489,12 @@ class TestUnnamedFiles:
 
         assert "travel-journal" in machine.succeed("swarm plan job.toml").stdout
 
+    def test_option_excludes_a_name_that_starts_like_a_comment(self, machine):
+        machine.write({"#pw#": "private", "other": "1"})
+
+        sent = self.sent(machine, "--exclude '#*#' --once true")
+        assert "other (" in sent and "#pw# (" not in sent
+
     def test_job_that_repeats_another_is_delivered_only_from_its_project(self, machine):
         machine.write({"a": "1", "../other/b": "1"})
         machine.run("swarm run 'rm {}; false' ::: a")

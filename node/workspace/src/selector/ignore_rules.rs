@@ -228,10 +228,16 @@ impl IgnoreRules {
             origin: "the `exclude` option".to_owned(),
             source: source.into(),
         };
+        // An option has no comments, but may name an editor's `#backup#`.
+        let escape = |pattern: &String| match pattern.starts_with('#') {
+            true => format!("\\{pattern}"),
+            false => pattern.clone(),
+        };
+        let excludes = Vec::from_iter(excludes.iter().map(escape));
         let mut locator = PatternLocator::new(working_directory);
-        let paths = locator.locate(excludes, working_directory);
+        let paths = locator.locate(&excludes, working_directory);
         let mut rules = Self {
-            excludes: PatternList::new(working_directory, excludes.to_vec()).map_err(invalid)?,
+            excludes: PatternList::new(working_directory, excludes).map_err(invalid)?,
             excluded_paths: PatternList::new(&WorkspacePath::root(), paths).map_err(invalid)?,
             working_directory: working_directory.clone(),
             files: HashMap::new(),
