@@ -4489,6 +4489,13 @@ class TestUnnamedFiles:
 
         assert "travel-journal" in machine.succeed("swarm plan job.toml").stdout
 
+    def test_journal_of_an_absent_excluded_file_is_reported(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["true"]\n'
+        job += 'inputs.d = { dir = "d", exclude = ["*.2026"] }\n'
+        machine.write({"job.toml": job, "d/trip.2026-journal": "1", "d/other": "2"})
+
+        assert "`d/trip.2026-journal`" in machine.succeed("swarm plan job.toml").stderr
+
     def test_option_excludes_a_name_that_starts_like_a_comment(self, machine):
         machine.write({"#pw#": "private", "other": "1"})
 

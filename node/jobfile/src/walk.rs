@@ -186,17 +186,26 @@ impl ExcludePatterns {
     /// Returns whether a path relative to `root` is excluded. `dir` is `root` as written in
     /// the job file.
     fn matches(&self, dir: &str, root: &Path, relative_path: &str) -> bool {
+        self.matches_name(dir, relative_path)
+            || self.excluded_origin(dir, root, relative_path).is_some()
+    }
+
+    /// The excluded file whose content the one at `relative_path` may have, as a journal or bytecode does.
+    fn excluded_origin(&self, dir: &str, root: &Path, relative_path: &str) -> Option<String> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let path = WorkspacePath::new(format!("/{relative_path}").into_bytes()).ok()?;
+        let origin = origin_of_content(&path)?;
+        let origin = String::from_utf8_lossy(&origin.as_bytes()[1..]).into_owned();
+        let is_derived = database_of_journal(&path).is_none()
+            || is_journal_of(&root.join(relative_path), &root.join(&origin));
+        (is_derived && self.matches(dir, root, &origin)).then_some(origin)
+    }
+
+    fn matches_name(&self, dir: &str, relative_path: &str) -> bool {
         if self.0.is_empty() {
             return false;
-        }
-        if let Ok(path) = WorkspacePath::new(format!("/{relative_path}").into_bytes())
-            && let Some(origin) = origin_of_content(&path)
-            && let origin = String::from_utf8_lossy(&origin.as_bytes()[1..])
-            && (database_of_journal(&path).is_none()
-                || is_journal_of(&root.join(relative_path), &root.join(&*origin)))
-            && self.matches(dir, root, &origin)
-        {
-            return true;
         }
         let relative_path = to_nfc(relative_path);
         let display_path = join_path(strip_leading_separators(dir), &relative_path);
@@ -340,6 +349,15 @@ pub(super) fn find_files(
         let location = path.canonicalize().ok();
         let is_wanted = !exclude.matches(dir, root, &relative_path)
             && (!is_dir || filter.should_descend(&relative_path));
+        // Without that file, the user has hardly meant this one.
+        if let Some(origin) = exclude.excluded_origin(dir, root, &relative_path)
+            && !root.join(&origin).exists()
+            && !exclude.matches_name(dir, &relative_path)
+            && filter.matches(&relative_path)
+        {
+            let origin = join_path(dir, &origin);
+            skip(&format!("may have the content of the excluded `{origin}`"));
+        }
         let withheld = match selector.as_mut() {
             Some(selector)
                 if is_wanted && entry.is_ok() && (is_dir || filter.matches(&relative_path)) =>
