@@ -4502,6 +4502,22 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--exclude '#*#' --once true")
         assert "other (" in sent and "#pw# (" not in sent
 
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "swarm submit job.toml --get . --force",
+            "cd t; swarm run --once 'echo other > rules'",
+        ],
+    )
+    def test_target_of_an_ignore_file_elsewhere_is_not_replaced(self, machine, change):
+        job = 'name = "j"\n[task.t]\noutputs = ["rules"]\n'
+        job += 'command = ["sh", "-c", "echo other > /out/rules"]\n'
+        machine.write({"job.toml": job, "a/b/pw": "private", "t/rules": "pw\n"})
+        machine.succeed("ln -s ../../t/rules a/b/.swarmignore; swarm run --once true")
+
+        assert_failed(machine.run(change), "rules`")
+        assert machine.read("t/rules") == "pw\n"
+
     def test_job_that_repeats_another_is_delivered_only_from_its_project(self, machine):
         machine.write({"a": "1", "../other/b": "1"})
         machine.run("swarm run 'rm {}; false' ::: a")

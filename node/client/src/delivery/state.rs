@@ -15,8 +15,8 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{
     DELIVERED_LINKS_DIRECTORY, DELIVERED_SCRIPTS_DIRECTORY, FORMER_PATTERNS_DIRECTORY,
-    FORMER_SHARES_DIRECTORY, LINK_ALIASES_DIRECTORY, ON_DEMAND_DIRECTORY,
-    ON_DEMAND_INODES_DIRECTORY, PATTERN_LOCATIONS_DIRECTORY,
+    FORMER_SHARES_DIRECTORY, LINK_ALIASES_DIRECTORY, LINKED_IGNORE_FILES_DIRECTORY,
+    ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY, PATTERN_LOCATIONS_DIRECTORY,
 };
 use swarm_workspace::state::{
     create_state_directory, fallback_state_directory, own_state_directories,
@@ -137,6 +137,7 @@ impl LocalRunState {
             ON_DEMAND_DIRECTORY,
             ON_DEMAND_INODES_DIRECTORY,
             LINK_ALIASES_DIRECTORY,
+            LINKED_IGNORE_FILES_DIRECTORY,
             PATTERN_LOCATIONS_DIRECTORY,
         ] {
             remove_surplus_records(&self.directory.join(name), PROTECTIVE_RECORDS_MAX);

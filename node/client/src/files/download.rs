@@ -25,8 +25,8 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    FileSelector, IGNORE_FILE_NAME, STAGING_PREFIX, has_shell_extension, is_ignore_file,
-    is_node_data_directory, is_reserved_name,
+    FileSelector, IGNORE_FILE_NAME, STAGING_PREFIX, has_shell_extension, identities_behind,
+    is_ignore_file, is_node_data_directory, is_reserved_name, linked_ignore_files,
 };
 use swarm_workspace::state::{create_state_directory, is_state_directory_name};
 
@@ -61,6 +61,8 @@ pub(crate) struct DownloadDir {
     downloaded_files: Arc<Mutex<HashSet<WorkspacePath>>>,
     /// Where the client keeps its state and its cache, below this directory.
     client_directories: Arc<[WorkspacePath]>,
+    /// The devices and inodes of the files to which ignore files elsewhere link.
+    linked_rules: Arc<HashSet<(u64, u64)>>,
     /// Set if existing files may be replaced.
     replaced_files: Option<Arc<Mutex<ReplacedFiles>>>,
 }
@@ -84,7 +86,10 @@ impl DownloadDir {
             let new_directories = HashSet::from_iter(is_empty.then(|| root.clone()));
             let mut client_directories = [state_locations(), cache_locations()].concat();
             client_directories.retain(|it| it.starts_with(&root));
+            let links = linked_ignore_files();
+            let linked_rules = links.iter().flat_map(|it| identities_behind(it));
             Ok(Self {
+                linked_rules: Arc::new(linked_rules.collect()),
                 new_directories: Arc::new(Mutex::new(new_directories)),
                 recorded_directories: Arc::default(),
                 downloaded_files: Arc::default(),
@@ -181,10 +186,7 @@ impl DownloadTarget {
                 return Ok(true);
             }
         }
-        if existing.is_some()
-            && (!replace
-                || has_ignore_rules(&as_std_path(&self.directory.root).join(&self.relative_path)))
-        {
+        if existing.is_some() && (!replace || self.has_ignore_rules()) {
             Err(self.conflict_error())
         } else {
             Ok(false)
@@ -244,10 +246,7 @@ impl DownloadTarget {
         replace: bool,
     ) -> Result<(), ApiError> {
         let old = self.existing();
-        if old.is_some()
-            && (!replace
-                || has_ignore_rules(&as_std_path(&self.directory.root).join(&self.relative_path)))
-        {
+        if old.is_some() && (!replace || self.has_ignore_rules()) {
             return Err(self.conflict_error());
         }
         let finish = || {
@@ -393,6 +392,14 @@ impl DownloadTarget {
     /// Returns whatever currently occupies the target path.
     fn existing(&self) -> Option<FileStatus> {
         self.tree().status(&self.paths().ok()?.0).ok()?
+    }
+
+    /// Whether the file at the target path is an ignore file, under any name.
+    fn has_ignore_rules(&self) -> bool {
+        let path = as_std_path(&self.directory.root).join(&self.relative_path);
+        let is_linked =
+            |it: std::fs::Metadata| self.directory.linked_rules.contains(&(it.dev(), it.ino()));
+        path.symlink_metadata().is_ok_and(is_linked) || has_ignore_rules(&path)
     }
 
     fn has_expected_shape(&self, existing: &FileStatus) -> bool {
@@ -585,11 +592,10 @@ impl DownloadTarget {
             "`{}` already exists with different contents",
             self.path().display()
         );
-        let hint =
-            match has_ignore_rules(&as_std_path(&self.directory.root).join(&self.relative_path)) {
-                true => "choose another directory, since a result may not replace an ignore file",
-                false => "choose another directory, or add `--force`",
-            };
+        let hint = match self.has_ignore_rules() {
+            true => "choose another directory, since a result may not replace an ignore file",
+            false => "choose another directory, or add `--force`",
+        };
         ApiError::new(ErrorCode::Usage, message).hint(hint)
     }
 

@@ -316,6 +316,12 @@ impl IgnoreRules {
         directories.filter_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()).ok())
     }
 
+    /// The ignore files that have been read.
+    pub(super) fn existing_files(&self) -> impl Iterator<Item = WorkspacePath> {
+        let with_patterns = self.files.iter().filter(|(_, patterns)| patterns.is_some());
+        with_patterns.filter_map(|(directory, _)| directory.join(IGNORE_FILE_NAME.as_bytes()).ok())
+    }
+
     /// The directories whose patterns match the path itself, and not also the directory that the user has
     /// `named`. Callers track ignored ancestors.
     ///

@@ -19,6 +19,7 @@ mod git_rules;
 mod git_syntax;
 mod ignore_rules;
 mod link_aliases;
+mod linked_rules;
 mod on_demand;
 mod path_records;
 mod pattern_locations;
@@ -50,8 +51,9 @@ use self::ignore_rules::{
 };
 pub use self::link_aliases::LINK_ALIASES_DIRECTORY;
 use self::link_aliases::LinkAliases;
+pub use self::linked_rules::{LINKED_IGNORE_FILES_DIRECTORY, linked_ignore_files};
 use self::on_demand::OnDemandRecords;
-pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY};
+pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY, PermittedNames};
 use self::path_records::PathRecords;
 pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
@@ -398,7 +400,7 @@ impl FileSelector {
     }
 
     /// Records where exclusions lead through links, so that they still apply there once `link` has been
-    /// removed or replaced.
+    /// removed or replaced. Also records the [`linked_ignore_files`] among those that have been read.
     ///
     /// # Errors
     ///
@@ -409,6 +411,11 @@ impl FileSelector {
         link: &WorkspacePath,
     ) -> std::io::Result<()> {
         self.link_aliases.record(state_directory)?;
+        for ignore_file in self.ignore_rules.existing_files() {
+            if local_path(&ignore_file).is_symlink() {
+                linked_rules::record(state_directory, &ignore_file)?;
+            }
+        }
         self.ignore_rules.record_locations(state_directory, link)
     }
 

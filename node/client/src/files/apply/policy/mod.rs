@@ -22,7 +22,7 @@ use swarm_protocol::workspace::{
 };
 use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
-    is_ignore_file, is_node_data_directory, is_reserved_name,
+    is_ignore_file, is_node_data_directory, is_reserved_name, linked_ignore_files,
 };
 use swarm_workspace::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory_name, may_expire};
 
@@ -90,7 +90,7 @@ impl PolicyContext {
             .ancestors()
             .chain(partly_listed.map(|(path, _)| as_std_path(path)))
             .map(|it| it.join(IGNORE_FILE_NAME));
-        let candidates = Vec::from_iter(listed.chain(unlisted));
+        let candidates = Vec::from_iter(listed.chain(unlisted).chain(linked_ignore_files()));
         Self {
             ignore_file_paths: candidates.iter().flat_map(|it| it.canonicalize()).collect(),
             reserved_paths: trash.parent().map_or_else(Vec::new, locations_of),
