@@ -4502,6 +4502,25 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--exclude '#*#' --once true")
         assert "other (" in sent and "#pw# (" not in sent
 
+    @pytest.mark.parametrize("target", ["old", "keys/old"])
+    def test_renamed_credential_is_sent_only_if_it_is_named(self, machine, target):
+        machine.write({"a.key": "private", "keys/other": "1"})
+        machine.succeed(f"swarm run mv {{}} {target} ::: a.key")
+
+        run = machine.run("swarm run --once grep -r priv .")
+        assert_failed(run, "private file under another name")
+        assert machine.succeed(f"swarm run cat ::: {target}").stdout == "private"
+
+    def test_hard_link_of_a_task_sends_no_later_version_of_an_outside_file(
+        self, machine
+    ):
+        machine.write({"../docs/notes": "public\n"})
+        machine.succeed("swarm run --once ln ../docs/notes copy")
+        assert "public" in machine.succeed("swarm run --once grep -r p .").stdout
+
+        run = machine.run("echo private >> ../docs/notes; swarm run --once grep -r p .")
+        assert_failed(run, "private file under another name")
+
     @pytest.mark.parametrize(
         "change",
         [

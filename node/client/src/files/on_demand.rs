@@ -15,8 +15,8 @@ use std::path::{Component, Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, GIT_PATTERN_FILES, SYMLINKS_MAX,
-    has_directory_marker, is_reserved_name, is_version_control_name,
+    DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, GIT_PATTERN_FILES, PermittedNames,
+    SYMLINKS_MAX, has_directory_marker, is_reserved_name, is_version_control_name,
 };
 use walkdir::WalkDir;
 
@@ -112,7 +112,33 @@ impl<'a> OnDemandKeeper<'a> {
         {
             // No other record follows the renaming of a directory that does not exist yet.
             self.moved_inode_count += 1;
-            self.keep_inode(&file, None);
+            self.keep_inode(&file, PermittedNames::All);
+        }
+    }
+
+    /// Notes that a task is about to rename the file at `source` to `path`, or to link it there if it `stays`.
+    /// The user has sent it once, but neither a credential nor later edits outside the project.
+    pub(super) fn before_linking(
+        &mut self,
+        source: &WorkspacePath,
+        path: &WorkspacePath,
+        stays: bool,
+    ) {
+        let loses_status =
+            self.selector.is_within_credential(source) && !self.selector.is_within_credential(path);
+        let enters_project =
+            stays && self.selector.is_in_project(path) && !self.selector.is_in_project(source);
+        let names = if loses_status {
+            PermittedNames::Only(source)
+        } else if enters_project {
+            PermittedNames::OnlyAfterChange(source)
+        } else {
+            return;
+        };
+        if let Ok(file) = as_std_path(source).symlink_metadata()
+            && file.is_file()
+        {
+            self.keep_inode(&file, names);
         }
     }
 
@@ -185,7 +211,7 @@ impl<'a> OnDemandKeeper<'a> {
                     && file.is_file()
                     && file.nlink() > 1
                 {
-                    self.keep_inode(&file, None);
+                    self.keep_inode(&file, PermittedNames::All);
                 }
                 next = self.public_aliases.remove(&path);
             }
@@ -303,7 +329,7 @@ impl<'a> OnDemandKeeper<'a> {
                     && file.is_file()
                     && self.selector.is_private_entry(path, false) =>
             {
-                self.keep_inode(&file, None);
+                self.keep_inode(&file, PermittedNames::All);
             }
             _ => {}
         }
@@ -334,7 +360,11 @@ impl<'a> OnDemandKeeper<'a> {
         file: &Metadata,
         is_private: bool,
     ) {
-        self.keep_inode(file, is_private.then_some(path));
+        let names = match is_private {
+            true => PermittedNames::Only(path),
+            false => PermittedNames::All,
+        };
+        self.keep_inode(file, names);
     }
 
     /// Tells later jobs that a task has chosen what belongs to the environment at `root`.
@@ -365,10 +395,10 @@ impl<'a> OnDemandKeeper<'a> {
         }
     }
 
-    fn keep_inode(&mut self, file: &Metadata, only_name: Option<&WorkspacePath>) {
-        if let Err(error) =
-            self.selector
-                .keep_inode_on_demand(self.state_directory, file, only_name)
+    fn keep_inode(&mut self, file: &Metadata, names: PermittedNames<'_>) {
+        if let Err(error) = self
+            .selector
+            .keep_inode_on_demand(self.state_directory, file, names)
         {
             self.error = Some(error);
         }

@@ -137,8 +137,9 @@ pub enum WithheldFileReason {
     Excluded,
     /// It is among the originals that `swarm undo` restores, or is being delivered.
     Trash,
-    /// An undo has written a private original into it, through another of its hard links.
-    PrivateHardLink,
+    /// A task has renamed a credential to it or linked it to a file outside the project, or an undo has
+    /// written a private original into it through another hard link.
+    PrivateAlias,
     /// It is one of the home directory's hidden files, where programs keep their state and secrets.
     HiddenInHome,
     LinkLeavesProject,
@@ -364,8 +365,8 @@ impl FileSelector {
         self.on_demand.add(state_directory, path)
     }
 
-    /// Like [`Self::keep_on_demand`], for every name that a file has or gets. With `only_name`, the
-    /// others are [withheld](WithheldFileReason::PrivateHardLink).
+    /// Like [`Self::keep_on_demand`], for every name that a file has or gets. Those that are not
+    /// among the permitted `names` are [withheld](WithheldFileReason::PrivateAlias).
     ///
     /// # Errors
     ///
@@ -374,9 +375,9 @@ impl FileSelector {
         &mut self,
         state_directory: &Path,
         file: &std::fs::Metadata,
-        only_name: Option<&WorkspacePath>,
+        names: PermittedNames<'_>,
     ) -> std::io::Result<()> {
-        self.on_demand.add_inode(state_directory, file, only_name)
+        self.on_demand.add_inode(state_directory, file, names)
     }
 
     /// Records the patterns of a `.gitignore` or `.git/info/exclude` that a task is about to change or remove, so that they
@@ -772,7 +773,7 @@ impl FileSelector {
             } else if path.components().any(is_reserved_name) || self.is_temporary_entry(path) {
                 Some(WithheldFileReason::Trash)
             } else if !is_directory && self.on_demand.is_withheld_link(path) {
-                Some(WithheldFileReason::PrivateHardLink)
+                Some(WithheldFileReason::PrivateAlias)
             } else if is_hidden(path) && path.parent() == self.home {
                 Some(WithheldFileReason::HiddenInHome)
             } else {
@@ -1066,7 +1067,7 @@ impl fmt::Display for WithheldFileReason {
             Self::Credential => "may hold credentials",
             Self::Excluded => "is excluded",
             Self::Trash => "is swarm's trash or one of its temporary files",
-            Self::PrivateHardLink => "is a hard link to a private file that an undo has restored",
+            Self::PrivateAlias => "is a private file under another name",
             Self::HiddenInHome => "is a hidden file of the home directory",
             Self::LinkLeavesProject => "is a link that leaves the project",
             Self::LinkToIgnoredFile => "is a hidden or git-ignored file behind a link",

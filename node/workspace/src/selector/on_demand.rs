@@ -1,12 +1,14 @@
 //! Remembers the paths that stay on demand although no rule says so any more (decision 0212).
 //!
 //! A file whose other hard links are unknown has a record that is named after its inode. That is empty,
-//! unless the file is withheld under all names but one, which it then contains.
+//! unless the file is withheld under all names but one, which it then contains. A NUL and a size and time may
+//! follow, for a version that is exempt.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
@@ -19,6 +21,16 @@ use crate::state::{inode_identity, own_state_directories};
 pub const ON_DEMAND_DIRECTORY: &str = "on-demand";
 /// The one that has the records of inodes.
 pub const ON_DEMAND_INODES_DIRECTORY: &str = "on-demand-inodes";
+
+/// Under which names a file with a record is sent without being named.
+#[derive(Clone, Copy)]
+pub enum PermittedNames<'a> {
+    /// Under any, if a task needs it.
+    All,
+    Only(&'a WorkspacePath),
+    /// Under any while it is unchanged, and then only under this one.
+    OnlyAfterChange(&'a WorkspacePath),
+}
 
 /// Reads each record once.
 pub(super) struct OnDemandRecords {
@@ -46,8 +58,15 @@ impl OnDemandRecords {
     /// Whether `path` is another name of a file that has been recorded with its only permitted one.
     pub(super) fn is_withheld_link(&mut self, path: &WorkspacePath) -> bool {
         self.inode_record(path).is_some_and(|record| {
-            let only_name = fs::read(record).unwrap_or_default();
-            !only_name.is_empty() && only_name != path.as_bytes()
+            let content = fs::read(record).unwrap_or_default();
+            let mut fields = content.split(|byte| *byte == 0);
+            let only_name = fields.next().unwrap_or_default();
+            let is_exempt = fields.next().is_some_and(|exempt_version| {
+                local_path(path)
+                    .symlink_metadata()
+                    .is_ok_and(|file| file.nlink() == 1 || version_of(&file) == exempt_version)
+            });
+            !only_name.is_empty() && only_name != path.as_bytes() && !is_exempt
         })
     }
 
@@ -55,17 +74,26 @@ impl OnDemandRecords {
         &mut self,
         state_directory: &Path,
         file: &Metadata,
-        only_name: Option<&WorkspacePath>,
+        names: PermittedNames<'_>,
     ) -> io::Result<()> {
         let directory = state_directory.join(ON_DEMAND_INODES_DIRECTORY);
         let name = OsString::from(inode_identity(file));
         let path = directory.join(&name);
         fs::create_dir_all(directory)?;
         let mut record = File::options().create(true).append(true).open(&path)?;
-        if let Some(only_name) = only_name
-            && record.metadata()?.len() == 0
-        {
-            record.write_all(only_name.as_bytes())?;
+        let content = match names {
+            PermittedNames::All => Vec::new(),
+            PermittedNames::Only(name) => name.as_bytes().to_vec(),
+            PermittedNames::OnlyAfterChange(name) => {
+                [name.as_bytes(), b"\0", &version_of(file)].concat()
+            }
+        };
+        // An earlier restriction stays, unless it has an exemption that this one may lack.
+        let earlier = fs::read(&path)?;
+        let is_stricter = earlier.is_empty() || (earlier.contains(&0) && !content.is_empty());
+        if is_stricter {
+            record.set_len(0)?;
+            record.write_all(&content)?;
         }
         record.set_modified(std::time::SystemTime::now())?;
         self.inodes().insert(name, path.clone());
@@ -97,4 +125,8 @@ impl OnDemandRecords {
             records.map(|it| (it.file_name(), it.path())).collect()
         })
     }
+}
+
+fn version_of(file: &Metadata) -> Vec<u8> {
+    format!("{} {}.{:09}", file.len(), file.mtime(), file.mtime_nsec()).into_bytes()
 }

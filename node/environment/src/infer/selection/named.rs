@@ -126,7 +126,7 @@ impl ProgramSelection<'_> {
                         Some(
                             WithheldFileReason::Excluded
                                 | WithheldFileReason::Credential
-                                | WithheldFileReason::PrivateHardLink
+                                | WithheldFileReason::PrivateAlias
                         )
                     ))
         };

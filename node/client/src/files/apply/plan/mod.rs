@@ -209,6 +209,9 @@ impl ChangeApplier {
                         }
                     }
                     keeper.before_new_name(source, target);
+                    if self.layout.is_in_place() && subdirectory.is_none() {
+                        keeper.before_linking(source, target, !removed.contains(source));
+                    }
                     names.entry(source).or_default().push(target);
                 }
                 FileChangeKind::MovedCache { source } => keeper.before_moving_cache(source, target),
