@@ -4537,6 +4537,15 @@ class TestUnnamedFiles:
         assert_failed(machine.run(change), "rules`")
         assert machine.read("t/rules") == "pw\n"
 
+    def test_result_waits_until_its_private_paths_can_be_recorded(self, machine):
+        machine.write({".pw": "private"})
+        records = "~/.local/state/swarm/on-demand"
+        machine.succeed(f"swarm run --once true; rm -rf {records}; touch {records}")
+
+        assert_failed(machine.run("swarm run --once 'mv .p? pw'"), "cannot record")
+        assert not machine.path("pw").exists()
+        machine.succeed(f"rm {records}; swarm attach @last; test -e pw")
+
     def test_job_that_repeats_another_is_delivered_only_from_its_project(self, machine):
         machine.write({"a": "1", "../other/b": "1"})
         machine.run("swarm run 'rm {}; false' ::: a")

@@ -351,9 +351,9 @@ impl DownloadTarget {
         if let Some(environment) = &environment {
             keeper.before_defining_environment(environment);
         }
-        keeper
-            .finish()
-            .map_or(Ok(()), |message| Err(io::Error::other(message)))
+        keeper.finish().map_err(|cause| {
+            io::Error::other(format!("cannot record it in the state directory: {cause}"))
+        })
     }
 
     /// Deletes the partial file left by an earlier attempt.

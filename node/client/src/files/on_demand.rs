@@ -412,8 +412,8 @@ impl<'a> OnDemandKeeper<'a> {
         }
     }
 
-    /// The warning if something could not be recorded. A full disk must not prevent an undo.
-    pub(super) fn finish(mut self) -> Option<String> {
+    /// Makes the records durable. After an error, the changes may expose files.
+    pub(super) fn finish(mut self) -> io::Result<()> {
         // A directory that also gets ordinary files is no renamed one, and tasks will ask for it.
         let arrivals = std::mem::take(&mut self.public_arrivals);
         for directory in arrivals.iter().flat_map(WorkspacePath::ancestors) {
@@ -427,7 +427,15 @@ impl<'a> OnDemandKeeper<'a> {
         }
         self.keep_paths_behind_new_links();
         let synced = self.selector.sync_records();
-        self.error.or(synced.err()).map(|error| format!("later jobs may send files that were hidden or git-ignored, because their paths cannot be recorded: {error}"))
+        self.error.map_or(synced, Err)
+    }
+
+    /// Like [`Self::finish`], but returns a warning, since a full disk must not prevent an undo.
+    pub(super) fn finish_or_warn(self) -> Option<String> {
+        let error = self.finish().err()?;
+        Some(format!(
+            "later jobs may send files that were hidden or git-ignored, because their paths cannot be recorded: {error}"
+        ))
     }
 
     fn keep_ignored_entries(&mut self, directory: &WorkspacePath) {

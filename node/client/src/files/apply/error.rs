@@ -16,6 +16,10 @@ pub enum ApplyError {
     UndoLog(#[source] io::Error),
     #[error("cannot record the task's symbolic links in the state directory")]
     LinkRecord(#[source] io::Error),
+    #[error(
+        "cannot record in the state directory which files stay private after the task's changes"
+    )]
+    PrivacyRecord(#[source] io::Error),
     #[error("cannot use the delivery journal `{}`", path.display())]
     Journal { path: PathBuf, source: io::Error },
     #[error("cannot deliver to `{}`", path.display())]
@@ -61,6 +65,7 @@ impl ApplyError {
             | Self::File { source, .. }
             | Self::UndoLog(source)
             | Self::LinkRecord(source)
+            | Self::PrivacyRecord(source)
             | Self::Sync(source) => match source.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     "free some disk space, then run `swarm attach` to deliver the rest"

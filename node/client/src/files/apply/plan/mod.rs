@@ -91,7 +91,8 @@ impl ChangeApplier {
         let log = result.report.accesses.as_ref();
         plan.removed_shared_file = log.and_then(|it| it.removed_shared_file.clone());
         self.make_room(&changes);
-        self.keep_files_on_demand(&changes, result.subdirectory.as_deref());
+        self.keep_files_on_demand(&changes, result.subdirectory.as_deref())
+            .map_err(ApplyError::PrivacyRecord)?;
         self.delivered_links
             .add(&approved_links)
             .map_err(ApplyError::LinkRecord)?;
@@ -164,7 +165,7 @@ impl ChangeApplier {
         &mut self,
         changes: &[Option<AcceptedChange<'_>>],
         subdirectory: Option<&str>,
-    ) {
+    ) -> io::Result<()> {
         let trash_root = self.trash.lock().main_root().to_owned();
         let removals = changes
             .iter()
@@ -228,7 +229,7 @@ impl ChangeApplier {
             names.extend(Some(source).filter(|it| !removed.contains(it)));
             keeper.before_hard_links(&names);
         }
-        self.warnings.extend(keeper.finish());
+        keeper.finish()
     }
 
     /// Has the trash give way if the disk is too full for the content of `changes`.

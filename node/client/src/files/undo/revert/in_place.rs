@@ -226,7 +226,7 @@ impl RunReverter<'_> {
         let mut selector = FileSelector::without_project();
         let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root());
         keeper.before_restoring_in_place(path, &file.metadata()?, is_private);
-        self.report.warnings.extend(keeper.finish());
+        self.report.warnings.extend(keeper.finish_or_warn());
         Ok(())
     }
 

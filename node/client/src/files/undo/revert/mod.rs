@@ -337,7 +337,7 @@ impl<'a> RunReverter<'a> {
                 }
             }
         }
-        self.report.warnings.extend(keeper.finish());
+        self.report.warnings.extend(keeper.finish_or_warn());
     }
 
     fn mark_undone(&mut self, change: &PendingChange<'_>) -> io::Result<()> {
