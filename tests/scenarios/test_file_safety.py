@@ -1173,6 +1173,19 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo mv"), "would not exclude")
 
+    def test_other_results_leave_the_room_that_a_database_needs(self, machine):
+        line = """
+            cd d; head -c 6M /dev/zero | tee .db > .image
+            echo frames > log; echo 'f=.d${x}b; rm $f; mv log $f-wal' > 1
+            echo 'f=.im${x}age; rm $f; echo new > $f' > 2
+            swarm run --detach 'sh < {}' ::: 1 2; swarm wait @last
+            swarm attach @last; ls -A
+        """
+
+        run = machine.start(line, mounts=SMALL_DISK).wait()
+        names = run.stdout.split()
+        assert (".db" in names) != (".db-wal" in names), str(run)
+
 
 class TestDatabasesAndRepositories:
     # With a third argument, it leaves its changes in the write-ahead log.

@@ -42,7 +42,7 @@ use super::installations::{
     package_marked_by,
 };
 use super::on_demand::OnDemandKeeper;
-use super::replaced::ReplacedFiles;
+use super::replaced::{DownloadedFile, ReplacedFiles};
 use super::trash::DeliveredJob;
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
@@ -272,30 +272,32 @@ impl DownloadTarget {
                     ));
                 }
             }
-            if let Err(refusal) = self
+            let journals = self
                 .refuse_journal(&path, &partial)
-                .and_then(|()| self.clear_journals(&path, &partial, replace))
-            {
-                self.tree().remove_file(&partial)?;
-                return Err(refusal);
+                .and_then(|()| self.find_outdated_journals(&path, &partial, replace));
+            let outdated_journals = match journals {
+                Ok(journals) => journals,
+                Err(refusal) => {
+                    self.tree().remove_file(&partial)?;
+                    return Err(refusal);
+                }
+            };
+            if old.is_some_and(|it| it.is_directory()) {
+                return Err(io::ErrorKind::IsADirectory.into());
             }
             self.record_for_later_jobs(&path, mode & 0o111 != 0)?;
             self.note_downloaded();
-            match (old, &self.directory.replaced_files) {
-                (Some(old), _) if old.is_directory() => Err(io::ErrorKind::IsADirectory.into()),
-                (Some(old), Some(replaced)) => {
-                    replaced
-                        .lock()
-                        .replace(&mut self.tree(), (&partial, self.hash), (&path, old))
-                }
-                // An undo must take it away before it restores the database.
-                (None, Some(replaced)) if self.is_journal() => {
-                    replaced
-                        .lock()
-                        .create(&mut self.tree(), (&partial, self.hash), &path)
-                }
-                _ => self.tree().rename(&partial, &path),
-            }
+            let Some(replaced_files) = &self.directory.replaced_files else {
+                return self.tree().rename(&partial, &path);
+            };
+            let file = DownloadedFile {
+                staged: partial,
+                content: self.hash,
+                path,
+                replaces: old,
+                outdated_journals,
+            };
+            replaced_files.lock().place(&mut self.tree(), &file)
         };
         finish().map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => self.conflict_error(),
@@ -470,14 +472,14 @@ impl DownloadTarget {
         }
     }
 
-    /// Takes the user's journals away from `path` if the file there or at `partial` is a database, since the next
-    /// query would consume them. Fails unless they may be replaced.
-    fn clear_journals(
+    /// The user's journals beside `path`, if the file there or at `partial` is a database. The next query would
+    /// consume them, so this fails unless they may be replaced.
+    fn find_outdated_journals(
         &self,
         path: &WorkspacePath,
         partial: &WorkspacePath,
         replace: bool,
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<(WorkspacePath, FileStatus)>> {
         let mut tree = self.tree();
         if is_database(path) && (has_open_companion(path) || is_open_for_writing(&mut tree, path)) {
             return Err(io::Error::other("a program has this database open"));
@@ -492,14 +494,12 @@ impl DownloadTarget {
                 journals.push((journal, status));
             }
         }
-        let Some((first, _)) = journals.first() else {
-            return Ok(());
-        };
-        match self.directory.replaced_files.as_ref().filter(|_| replace) {
-            Some(replaced) => replaced.lock().remove_journals(&mut tree, path, &journals),
-            None => Err(io::Error::other(format!(
+        let may_replace = replace && self.directory.replaced_files.is_some();
+        match journals.first() {
+            Some((first, _)) if !may_replace => Err(io::Error::other(format!(
                 "as a database, it would take the existing `{first}` for its journal"
             ))),
+            _ => Ok(journals),
         }
     }
 
@@ -630,17 +630,27 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+    use crate::files::fixture::run_until_point;
+    use crate::files::undo::{UndoRequest, undo};
 
     impl DownloadDir {
-        fn put(&self, path: &str, bytes: &[u8], replace: bool) -> Result<(), ApiError> {
-            let state = tempfile::tempdir().unwrap();
+        fn with_trash(&self, trash: &Path) -> Self {
             let job = DeliveredJob {
                 id: "job".to_owned(),
                 full_id: "job".to_owned(),
                 first_id: None,
             };
-            let directory = self.clone().replacing(job, state.path().join("trash"))?;
-            let target = directory.target(path, Hash::of(bytes), bytes.len() as u64);
+            self.clone().replacing(job, trash.to_owned()).unwrap()
+        }
+
+        fn put(&self, path: &str, bytes: &[u8], replace: bool) -> Result<(), ApiError> {
+            let state = tempfile::tempdir().unwrap();
+            self.with_trash(&state.path().join("trash"))
+                .download(path, bytes, replace)
+        }
+
+        fn download(&self, path: &str, bytes: &[u8], replace: bool) -> Result<(), ApiError> {
+            let target = self.target(path, Hash::of(bytes), bytes.len() as u64);
             if target.is_up_to_date(replace)? {
                 return Ok(());
             }
@@ -785,6 +795,48 @@ mod tests {
         );
         target.remove_partial().unwrap();
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn undo_restores_a_database_wherever_its_replacement_is_killed() {
+        let version = |name: &str| {
+            [
+                ("db", [b"SQLite format 3\0", name.as_bytes()].concat()),
+                ("db-wal", [b"\x37\x7f\x06", name.as_bytes()].concat()),
+            ]
+        };
+        for points in 0.. {
+            let temporary = tempfile::tempdir().unwrap();
+            let root = temporary.path().canonicalize().unwrap();
+            let (directory, trash) = (root.join("project"), root.join("state/trash"));
+            fs::create_dir(&directory).unwrap();
+            for (name, content) in version("old") {
+                fs::write(directory.join(name), content).unwrap();
+            }
+
+            let download_dir = DownloadDir::open(&directory).unwrap().with_trash(&trash);
+            let has_finished = run_until_point(points, move || {
+                for (name, content) in version("newer") {
+                    download_dir.download(name, &content, true).unwrap();
+                }
+            });
+            let _nothing_is_logged_at_first = undo(&UndoRequest {
+                trash: &trash,
+                job: None,
+                directory: &directory,
+                is_dry_run: false,
+                is_forced: false,
+            });
+
+            for (name, content) in version("old") {
+                let restored = fs::read(directory.join(name)).ok();
+                assert_eq!(restored, Some(content), "`{name}` after {points} points");
+            }
+            if has_finished {
+                assert!(points > 3, "the download has too few interruption points");
+                break;
+            }
+        }
     }
 
     #[test]

@@ -28,6 +28,16 @@ pub(super) struct ReplacedFiles {
     evicted: Vec<Eviction>,
 }
 
+/// A complete download under its temporary name, and what is in its way.
+pub(super) struct DownloadedFile {
+    pub(super) staged: WorkspacePath,
+    pub(super) content: Hash,
+    pub(super) path: WorkspacePath,
+    pub(super) replaces: Option<FileStatus>,
+    /// The user's journals beside `path`, which the next query would apply to the new database.
+    pub(super) outdated_journals: Vec<(WorkspacePath, FileStatus)>,
+}
+
 impl ReplacedFiles {
     /// Creates nothing until a file in `directory` is replaced.
     pub(super) fn new(
@@ -38,7 +48,7 @@ impl ReplacedFiles {
         let run_id = format!("{:016x}", RandomState::new().hash_one(&job.full_id));
         // A download has no journal, so this file never exists.
         let journal = std::path::absolute(trash_root.with_file_name("journals").join(&run_id))?;
-        let is_excluded = FileSelector::without_project().is_excluded(&directory, true);
+        let verdict = FileSelector::without_project().is_excluded(&directory, true);
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let now = FileTime {
             seconds: since_epoch.as_secs().cast_signed(),
@@ -49,7 +59,7 @@ impl ReplacedFiles {
             delivery: DeliveryRecord {
                 job,
                 directory,
-                is_directory_excluded: matches!(is_excluded, Ok(true)),
+                is_directory_excluded: matches!(verdict, Ok(true)),
                 started_at: Some(now),
                 journal: to_workspace_path(&journal)?,
                 staging_prefix: format!("{STAGING_PREFIX}{run_id}-"),
@@ -61,113 +71,99 @@ impl ReplacedFiles {
         })
     }
 
-    /// Moves the file `old` at `path` to the trash, and renames `staged`, whose hash is `content`, to its place.
-    pub(super) fn replace(
-        &mut self,
-        tree: &mut FileTree,
-        (staged, content): (&WorkspacePath, Hash),
-        (path, old): (&WorkspacePath, FileStatus),
-    ) -> io::Result<()> {
-        let new = tree.status(staged)?.ok_or(io::ErrorKind::NotFound)?;
-        let kept = self.log_change(tree, path, old, |original| RecordedChange::Placed {
-            new,
-            is_excluded: original.was_excluded,
-            old: Some(original),
-            content: Some(content),
-        })?;
-        // A hard link leaves no moment in which readers find no file.
-        match tree.link_examined(path, &old, &kept) {
-            Ok(()) => tree.replace_examined(staged, path, &old)?,
-            Err(_) => {
-                tree.rename_examined(path, &old, &kept)?;
-                tree.rename(staged, path)?;
-            }
+    /// Renames a downloaded file to its path, and moves what it displaces to the trash.
+    pub(super) fn place(&mut self, tree: &mut FileTree, file: &DownloadedFile) -> io::Result<()> {
+        let displaces_files = file.replaces.is_some() || !file.outdated_journals.is_empty();
+        // An undo must take it away before it restores the database.
+        let may_follow_database = self.has_changes && database_of_journal(&file.path).is_some();
+        if !displaces_files && !may_follow_database {
+            return tree.rename(&file.staged, &file.path);
         }
-        self.end_change()
+        let task = self.begin_change(&file.path);
+        let placed = self.log_and_place(tree, task, file);
+        let synced = self.trash.end_batch();
+        self.evicted.extend(self.trash.take_evicted());
+        placed.and(synced)
     }
 
-    /// Moves the `journals` of a `database` to the trash, if that has room for the database too.
-    pub(super) fn remove_journals(
+    fn log_and_place(
         &mut self,
         tree: &mut FileTree,
-        database: &WorkspacePath,
-        journals: &[(WorkspacePath, FileStatus)],
+        task: TaskResultId,
+        file: &DownloadedFile,
     ) -> io::Result<()> {
-        let files = journals
-            .iter()
-            .map(|(_, it)| *it)
-            .chain(tree.status(database)?);
-        let room = self
-            .trash
-            .check_room(database, files.map(needed_bytes).sum());
-        room.map_err(|cause| not_kept(database, cause))?;
-        for (path, old) in journals {
-            let kept = self.log_change(tree, path, *old, RecordedChange::Removed)?;
-            tree.rename_examined(path, old, &kept)?;
-            self.end_change()?;
-        }
-        Ok(())
-    }
+        let DownloadedFile { staged, path, .. } = file;
+        // A database and its journals go together or not at all.
+        let journals = file.outdated_journals.iter().map(|(_, status)| *status);
+        let bytes = journals.chain(file.replaces).map(needed_bytes).sum();
+        let room = self.trash.reserve(task, path, bytes);
+        room.map_err(|cause| not_kept(path, cause))?;
 
-    /// Renames `staged`, whose hash is `content`, to a free `path`, from which an undo removes it.
-    pub(super) fn create(
-        &mut self,
-        tree: &mut FileTree,
-        (staged, content): (&WorkspacePath, Hash),
-        path: &WorkspacePath,
-    ) -> io::Result<()> {
-        // Without a replaced file, the download is no run.
-        if !self.has_changes {
-            return tree.rename(staged, path);
+        let mut removals = Vec::new();
+        for (journal, status) in &file.outdated_journals {
+            let (kept, original) = self.plan_original(tree, task, journal, *status)?;
+            let change = RecordedChange::Removed(original);
+            self.trash.log_change(tree, task, journal, change)?;
+            removals.push((journal, status, kept));
         }
+        let replaced = file
+            .replaces
+            .map(|status| self.plan_original(tree, task, path, status))
+            .transpose()?;
         let change = RecordedChange::Placed {
             new: tree.status(staged)?.ok_or(io::ErrorKind::NotFound)?,
-            old: None,
-            content: Some(content),
-            is_excluded: matches!(
-                FileSelector::without_project().is_excluded(path, false),
-                Ok(true)
-            ),
+            old: replaced.as_ref().map(|(_, original)| original.clone()),
+            content: Some(file.content),
+            is_excluded: is_excluded(path),
         };
-        let task = self.begin_change(path);
         self.trash.log_change(tree, task, path, change)?;
-        tree.rename(staged, path)?;
-        self.end_change()
+        // Unlike a delivery, a download has no journal that would tell of them after a power loss.
+        self.trash.sync_log()?;
+
+        for (journal, status, kept) in removals {
+            tree.rename_examined(journal, status, &kept)?;
+        }
+        let Some((kept, Original { status, .. })) = replaced else {
+            return tree.rename(staged, path);
+        };
+        // A hard link leaves no moment in which readers find no file.
+        if tree.link_examined(path, &status, &kept).is_ok() {
+            return tree.replace_examined(staged, path, &status);
+        }
+        tree.rename_examined(path, &status, &kept)?;
+        tree.rename(staged, path)
     }
 
-    /// Logs the change that `describe` makes of the original, and returns its future path in the trash.
-    fn log_change(
+    /// Returns the future path in the trash of the file at `path`, and its description for the log.
+    fn plan_original(
         &mut self,
         tree: &mut FileTree,
+        task: TaskResultId,
         path: &WorkspacePath,
-        old: FileStatus,
-        describe: impl FnOnce(Original) -> RecordedChange,
-    ) -> io::Result<WorkspacePath> {
-        let task = self.begin_change(path);
+        status: FileStatus,
+    ) -> io::Result<(WorkspacePath, Original)> {
         let counted = FileStatus {
-            disk_bytes: needed_bytes(old),
-            ..old
+            disk_bytes: needed_bytes(status),
+            ..status
         };
         let kept = self
             .trash
             .allot(task, path, &counted, TrashPurpose::UnsentOriginal);
         let kept = kept.map_err(|cause| not_kept(path, cause))?;
-        if has_other_names(&old) {
+        if has_other_names(&status) {
             let mut source = tree.open(path, OFlags::RDONLY)?;
-            tree.copy_to(&mut source, &spare_copy_path(&kept)?, &old)?;
+            tree.copy_to(&mut source, &spare_copy_path(&kept)?, &status)?;
         }
-        let mut selector = FileSelector::without_project();
-        let change = describe(Original {
-            status: old,
+        let original = Original {
+            status,
             fate: OriginalFate::Kept(kept.clone()),
-            was_excluded: matches!(selector.is_excluded(path, false), Ok(true)),
-            was_ignored: selector.has_ignored_path(path),
+            was_excluded: is_excluded(path),
+            was_ignored: FileSelector::without_project().has_ignored_path(path),
             excluded_entries: BTreeSet::new(),
             copy: None,
             content: None,
-        });
-        self.trash.log_change(tree, task, path, change)?;
-        Ok(kept)
+        };
+        Ok((kept, original))
     }
 
     /// Returns the id of a change at `path`. A database shares it with its journals, which are undone together.
@@ -183,18 +179,17 @@ impl ReplacedFiles {
         })))
     }
 
-    fn end_change(&mut self) -> io::Result<()> {
-        let synced = self.trash.end_batch();
-        self.evicted.extend(self.trash.take_evicted());
-        synced
-    }
-
     /// The warnings about the earlier runs that have given way.
     pub(super) fn take_warnings(&mut self) -> Vec<String> {
         let warnings = Eviction::warnings(&self.evicted);
         self.evicted.drain(..).for_each(Eviction::mark_reported);
         warnings
     }
+}
+
+fn is_excluded(file: &WorkspacePath) -> bool {
+    let verdict = FileSelector::without_project().is_excluded(file, false);
+    matches!(verdict, Ok(true))
 }
 
 /// Whether an original needs a copy too, because it can still be edited through another hard link.

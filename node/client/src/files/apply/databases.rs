@@ -167,14 +167,15 @@ impl ChangeApplier {
             }
             journaled.insert(database);
         }
-        self.check_room_for_databases(plan, journaled)
+        self.reserve_room_for_databases(context, plan, journaled)
     }
 
     /// Fails if a plan takes away an unsent file of a database that has a journal, or moves one to such a name, and
     /// the trash cannot take all of the plan's originals. If that file were the one to be left out, the next query
     /// would destroy it. The plan writes to the journals of the `journaled` databases.
-    fn check_room_for_databases(
+    fn reserve_room_for_databases(
         &mut self,
+        context: &PlanContext<'_>,
         plan: &TaskPlan,
         mut journaled: BTreeSet<WorkspacePath>,
     ) -> Result<(), ApplyError> {
@@ -208,7 +209,7 @@ impl ChangeApplier {
         let Some(path) = endangered else {
             return Ok(());
         };
-        let room = self.trash.lock().check_room(path, bytes);
+        let room = self.trash.lock().reserve(context.id, path, bytes);
         room.map_err(|cause| ApplyError::DatabaseNotKept {
             path: path.clone(),
             source: io::Error::other(cause),

@@ -29,7 +29,7 @@ const TRASH_DEPTH: usize = 3;
 /// What the steps of one plan have in common.
 pub(super) struct PlanContext<'a> {
     pub(super) key: &'a ResultKey,
-    id: TaskResultId,
+    pub(super) id: TaskResultId,
     /// The temporary link of each original that is being moved.
     staged: HashMap<&'a WorkspacePath, &'a WorkspacePath>,
     /// The steps that give each such original its new names.

@@ -26,6 +26,8 @@ pub(super) struct TrashBudget {
     own_name: String,
     /// Includes the files that have been admitted, but whose renaming has failed.
     own_bytes: u64,
+    /// What has been set aside in the current batch for files that are yet to be admitted.
+    reserved_bytes: u64,
     /// Whether `own_bytes` has been measured between an admission and its renaming, and may lack that file.
     is_own_size_incomplete: bool,
     /// Everything but the run's own originals, in the order in which it gives way.
@@ -139,6 +141,7 @@ impl TrashBudget {
             roots,
             own_name: own_name.to_owned(),
             own_bytes: own.iter().map(|it| it.bytes).sum(),
+            reserved_bytes: 0,
             is_own_size_incomplete: false,
             others_bytes: others.iter().map(|it| it.bytes).sum(),
             others,
@@ -151,6 +154,7 @@ impl TrashBudget {
 
     /// Since the last batch, the user may have undone or pruned other runs.
     pub(super) const fn begin_batch(&mut self) {
+        self.reserved_bytes = 0;
         self.are_others_current = false;
     }
 
@@ -183,12 +187,24 @@ impl TrashBudget {
         Ok(())
     }
 
-    /// Fails unless that many bytes would be [admitted](Self::admit).
-    pub(super) fn check_room(&mut self, bytes: u64) -> Result<(), KeepError> {
+    /// Keeps `bytes` from being [admitted](Self::admit) to others, if they fit.
+    pub(super) fn reserve(&mut self, bytes: u64) -> Result<(), KeepError> {
+        self.check_room(bytes)?;
+        self.reserved_bytes = self.reserved_bytes.saturating_add(bytes);
+        Ok(())
+    }
+
+    /// Admits `bytes` of those that have been reserved.
+    pub(super) const fn use_reservation(&mut self, bytes: u64) {
+        self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes);
+        self.own_bytes = self.own_bytes.saturating_add(bytes);
+    }
+
+    fn check_room(&mut self, bytes: u64) -> Result<(), KeepError> {
         if bytes == 0 {
             return Ok(());
         }
-        let needed = self.own_bytes.saturating_add(bytes);
+        let needed = bytes.saturating_add(self.own_bytes + self.reserved_bytes);
         let space = DiskSpace::of(&self.roots[0])?;
         if needed.saturating_add(self.others_bytes) > space.trash_limit() {
             self.update_others();
@@ -211,6 +227,7 @@ impl TrashBudget {
 
     /// Has older runs give way to the files that have really arrived.
     pub(super) fn end_batch(&mut self) {
+        self.reserved_bytes = 0;
         if std::mem::take(&mut self.is_own_size_incomplete) || self.must_evict() {
             self.own_bytes = self.measure_own();
             self.evict_excess();

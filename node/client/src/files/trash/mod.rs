@@ -64,6 +64,8 @@ pub struct RunTrash {
     open_roots: Vec<OpenRoot>,
     /// For the device of each open root.
     budgets: HashMap<u64, TrashBudget>,
+    /// The bytes that have been [reserved](Self::reserve) in this batch and not yet used, by task and device.
+    reservations: HashMap<(TaskResultId, u64), u64>,
 }
 
 /// A root that the run has found or created.
@@ -179,6 +181,7 @@ impl RunTrash {
             related_ignore_files: HashMap::new(),
             open_roots: Vec::new(),
             budgets: HashMap::new(),
+            reservations: HashMap::new(),
         }
     }
 
@@ -263,6 +266,7 @@ impl RunTrash {
         });
         self.related_ignore_files.clear();
         self.mounts.clear();
+        self.reservations.clear();
         self.budgets.retain(|_, budget| !budget.is_stale());
         self.budgets.values_mut().for_each(TrashBudget::begin_batch);
         self.open_roots.retain_mut(|root| {
@@ -281,6 +285,7 @@ impl RunTrash {
 
     /// Brings the trash within its limits, and makes the records of the batch durable.
     pub(super) fn end_batch(&mut self) -> io::Result<()> {
+        self.reservations.clear();
         self.budgets.values_mut().for_each(TrashBudget::end_batch);
         match (
             &mut self.log,
@@ -293,6 +298,11 @@ impl RunTrash {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Makes the records so far durable, ahead of the end of the batch.
+    pub(super) fn sync_log(&self) -> io::Result<()> {
+        self.log.as_ref().map_or(Ok(()), |log| log.file.sync_data())
     }
 
     /// Logs a directory before the run first changes its time.
@@ -388,7 +398,8 @@ impl RunTrash {
             return Err(KeepError::Disabled);
         }
         let name = self.name.clone();
-        let (root, budget) = self.open_root(&path.parent().unwrap_or_else(WorkspacePath::root))?;
+        let (root, _) = self.open_root(&path.parent().unwrap_or_else(WorkspacePath::root))?;
+        let device = root.mount.device();
         let run_directory = root.path.join(name);
         if !root.is_in_use {
             roots::begin_use(&run_directory)?;
@@ -422,23 +433,47 @@ impl RunTrash {
             .iter()
             .any(|it| as_std_path(it).symlink_metadata().is_ok());
         if !is_from_undo && !is_counted {
-            budget.admit(match status.is_directory() {
+            let bytes = match status.is_directory() {
                 true => roots::disk_usage(as_std_path(path)),
                 false => status.disk_bytes,
-            })?;
+            };
+            self.admit(task, device, bytes)?;
         }
         // Another process may have evicted the directory at any time.
         roots::create_private(&directory)?;
         Ok(kept)
     }
 
-    /// Fails if originals of `bytes` from the directory of `path` would be refused for a lack of room or of a trash.
-    pub(super) fn check_room(&mut self, path: &WorkspacePath, bytes: u64) -> Result<(), KeepError> {
+    /// Counts `bytes` against what the task has reserved on a device, and the rest against its budget.
+    fn admit(&mut self, task: TaskResultId, device: u64, bytes: u64) -> Result<(), KeepError> {
+        let budget = self.budgets.get_mut(&device);
+        let budget = budget.ok_or(io::Error::from(io::ErrorKind::NotFound))?;
+        let Some(reserved) = self.reservations.get_mut(&(task, device)) else {
+            return budget.admit(bytes);
+        };
+        let covered = bytes.min(*reserved);
+        budget.admit(bytes - covered)?;
+        budget.use_reservation(covered);
+        *reserved -= covered;
+        Ok(())
+    }
+
+    /// Sets room aside for originals of `bytes` from the directory of `path`, which only this `task` can use
+    /// until the batch ends. Fails if there is none.
+    pub(super) fn reserve(
+        &mut self,
+        task: TaskResultId,
+        path: &WorkspacePath,
+        bytes: u64,
+    ) -> Result<(), KeepError> {
         if !self.keeps_originals || bytes == 0 {
             return Ok(());
         }
-        let (_, budget) = self.open_root(&path.parent().unwrap_or_else(WorkspacePath::root))?;
-        budget.check_room(bytes)
+        let (root, budget) = self.open_root(&path.parent().unwrap_or_else(WorkspacePath::root))?;
+        let device = root.mount.device();
+        budget.reserve(bytes)?;
+        *self.reservations.entry((task, device)).or_default() += bytes;
+        Ok(())
     }
 
     /// Has older runs give way to a copy of the file at `path`, which has been [allotted](Self::allot).
