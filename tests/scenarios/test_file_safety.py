@@ -4824,6 +4824,36 @@ class TestInstalledSoftware:
         assert_failed(run, "installed software", "as an argument")
         machine.succeed("swarm run 'sh -s {} < step' ::: v")
 
+    @pytest.mark.parametrize("dependency", ["p @ file:///home/p.whl", "/home/p.whl"])
+    def test_inline_dependency_from_a_task_names_no_local_file(
+        self, machine, dependency
+    ):
+        header = f'# /// script\n# dependencies = ["{dependency}"]\n# ///\n'
+        machine.write({"sim.py": "print(1)\n", "header": header})
+        machine.succeed("swarm run --once 'cat header >> sim.py'")
+
+        assert_failed(machine.run("swarm run --once sim.py"), "a task has written")
+
+    @pytest.mark.parametrize("built", ["prog", "libown.so"])
+    def test_library_that_a_task_has_chosen_is_not_shipped(self, machine, built):
+        require_installed("library scenario", ["gcc"])
+        machine.write({"main.c": "int main() {}", "../lib/empty.c": ""})
+        link = "gcc -Wl,--no-as-needed"
+        machine.succeed(
+            f"""
+            set -e; {link} -shared -o ~/lib/libprivate.so ~/lib/empty.c
+            {link} -shared -o libown.so ~/lib/empty.c ~/lib/libprivate.so
+            {link} -o prog main.c $PWD/libown.so; chmod -x libown.so
+            """
+        )
+        machine.succeed("swarm run --once ./prog")
+
+        machine.succeed(
+            f"cp {built} new; swarm run --once 'cp new {built}; echo >> {built}'"
+        )
+        assert_failed(machine.run("swarm run --once ./prog"), "a task has written")
+        machine.succeed("LD_LIBRARY_PATH=~/lib swarm run --once ./prog")
+
     def test_project_inside_an_environment_can_be_changed(self, machine):
         machine.write({"v/share/demo/step": "echo > out"})
 

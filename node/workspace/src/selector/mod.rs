@@ -420,7 +420,7 @@ impl FileSelector {
         self.ignore_rules.record_locations(state_directory, link)
     }
 
-    /// Records that a task has chosen the content of a file, if that may be run as a script or select a program.
+    /// Records that a task has chosen the content of a file, if that may be run or select software.
     ///
     /// # Errors
     ///
@@ -434,12 +434,16 @@ impl FileSelector {
         let local = local_path(path);
         // The user may make a file without an extension executable.
         let is_script = is_executable || has_shell_extension(local) || local.extension().is_none();
+        // These name their dependencies.
+        let is_module = local.extension().is_some_and(|it| it == "py")
+            || (local.file_name().and_then(OsStr::to_str))
+                .is_some_and(|name| name.split('.').skip(1).any(|it| it == "so"));
         let is_version_file = path.file_name().is_some_and(|name| {
             let mut names = VERSION_FILE_NAMES.iter();
             names.any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
         });
         // Only in the project does a file without a record count as a task's.
-        match is_script || is_version_file || !self.is_in_project(path) {
+        match is_script || is_module || is_version_file || !self.is_in_project(path) {
             true => self.delivered_scripts.add(state_directory, path),
             false => Ok(()),
         }

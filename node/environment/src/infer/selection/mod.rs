@@ -229,7 +229,47 @@ impl<'a> ProgramSelection<'a> {
     /// warning, since the program often provides them, or never loads the file.
     fn add_module_libraries(&mut self, module: &Path) {
         let libraries = self.libraries.libraries_of(module).unwrap_or_default();
-        libraries.found.iter().for_each(|it| self.add_library(it));
+        self.add_libraries(module, &libraries.found);
+    }
+
+    /// Adds the `libraries` that an ELF file needs. If a task has built any of these files, they cannot
+    /// choose among the user's files outside the project.
+    fn add_libraries(&mut self, file: &Path, libraries: &[LinkRoute]) {
+        let is_unchosen = Vec::from_iter(libraries.iter().map(|it| self.is_unchosen_library(it)));
+        let shell = self.request.shell;
+        let targets = libraries.iter().map(|it| it.target.as_path());
+        let delivered = targets
+            .chain([file])
+            .filter(|it| is_unchosen.contains(&true) && !is_system_path(it))
+            .find(|it| shell.is_delivered_file(it));
+        for (library, is_unchosen) in libraries.iter().zip(is_unchosen) {
+            match delivered.filter(|_| is_unchosen) {
+                Some(delivered) => drop(self.warnings.insert(format!(
+                    "the library `{}` is not shipped, because a task has written `{}`, which needs it; \
+                     name it in the `with` option if tasks need it",
+                    library.target.display(),
+                    delivered.display()
+                ))),
+                None => self.add_library(library),
+            }
+        }
+    }
+
+    /// Whether a library is one of the user's files outside the project, and they have not named it, its
+    /// directory in `LD_LIBRARY_PATH`, or its environment.
+    fn is_unchosen_library(&self, library: &LinkRoute) -> bool {
+        let (shell, file) = (self.request.shell, &library.target);
+        let is_on_search_path = || {
+            let search_path = self.request.variable("LD_LIBRARY_PATH").into_iter();
+            let mut directories = search_path.flat_map(env::split_paths);
+            directories.any(|it| it.canonicalize().is_ok_and(|it| file.parent() == Some(&it)))
+        };
+        !is_system_path(file)
+            && !self.files.provides(file)
+            && !self.is_named(file)
+            && shell.is_outside_project(file)
+            && !file.ancestors().any(|it| shell.is_active(it))
+            && !is_on_search_path()
     }
 
     fn add_library(&mut self, route: &LinkRoute) {

@@ -430,7 +430,7 @@ impl ProgramSelection<'_> {
 
     pub(super) fn add_program_libraries(&mut self, program: &Path) {
         let libraries = self.libraries.libraries_of(program).unwrap_or_default();
-        libraries.found.iter().for_each(|it| self.add_library(it));
+        self.add_libraries(program, &libraries.found);
         for name in libraries.missing {
             self.warnings.insert(format!(
                 "`{}` needs the library `{}`, which was not found and is not shipped",
