@@ -1526,6 +1526,8 @@ class TestSharedFiles:
         [
             ("gzip d/a", True),
             ("tar cf t d", True),
+            ("'tar c d | cksum'", True),
+            ("'tar c --hard-dereference d | cksum'", False),
             ("cp d/a c", False),
             ("mv d e", False),
         ],
@@ -1534,10 +1536,15 @@ class TestSharedFiles:
         machine.succeed("mkdir d; echo 1 > d/a; ln d/a d/b")
 
         run = machine.succeed(f"swarm run --once {command}")
-        assert ("hard links" in run.stderr) == is_reported
+        assert ("hard link" in run.stderr) == is_reported
 
     @pytest.mark.parametrize(
-        "command, is_reported", [("ls", True), ("echo *.gz", True), ("make", False)]
+        "command, is_reported",
+        [
+            ("ls", True),
+            ("echo *.gz", True),
+            ("make", False),
+        ],
     )
     def test_listing_of_the_changed_working_directory_is_reported(
         self, machine, command, is_reported

@@ -75,6 +75,10 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
     };
     if is_regular_file {
         used.remove(UnsentMetadata::DEVICE);
+        // It stores the second name of a file as a link.
+        if is_one_of(&["tar"]) && !call.has_argument(|it| it == b"--hard-dereference") {
+            used.insert(UnsentMetadata::IDENTITY);
+        }
         let skips_holes = is_one_of(&["tar"]) && call.has_argument(asks_tar_for_holes);
         if skips_holes || (is_one_of(&["du"]) && !call.has_argument(asks_du_for_lengths)) {
             used.insert(UnsentMetadata::BLOCKS);
