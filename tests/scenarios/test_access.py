@@ -1544,6 +1544,9 @@ class TestSharedFiles:
             ("ls", True),
             ("echo *.gz", True),
             ("make", False),
+            ('/usr/bin/python3 -c "import os; os.listdir()"', True),
+            ('/usr/bin/python3 -c "import json"', False),
+            ('perl -e "print <*.gz>"', True),
         ],
     )
     def test_listing_of_the_changed_working_directory_is_reported(

@@ -1,6 +1,6 @@
 //! Interprets a system call that is about to be made, and records the paths that it uses.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::ffi::OsStringExt as _;
@@ -38,6 +38,8 @@ const SOCKET_ADDRESS_BYTES_MAX: u64 = 110;
 const LISTEN_STATE: &str = "0A";
 /// Programs that list a directory only when a script tells them to.
 const LISTING_PROGRAMS: [&str; 6] = ["bash", "busybox", "dash", "find", "ls", "zsh"];
+/// Interpreters, without their versions, that list the working directory as `.` only when a script tells them to.
+const LISTING_INTERPRETERS: [&str; 6] = ["R", "node", "perl", "php", "python", "ruby"];
 /// Programs that look for a file in `/etc` only when a script tells them to.
 const SCRIPT_INTERPRETERS: [&str; 5] = ["bash", "dash", "gawk", "mawk", "perl"];
 /// The prefixes of the files in `/etc` that common libraries read by themselves, and that describe the
@@ -86,6 +88,8 @@ pub(super) struct SyscallObserver {
     /// For the threads whose current calls must be stopped again when they return.
     pub(super) corrections: HashMap<i32, BlockCountCorrection>,
     listings: OrderedListings,
+    /// The threads of interpreters that have just opened the directory `.`.
+    deliberate_listers: HashSet<i32>,
     /// The result of the current call, if the tracer has carried it out.
     emulated_result: Option<i64>,
 }
@@ -118,6 +122,7 @@ impl SyscallObserver {
             process_ids: SandboxProcessIds::default(),
             corrections: HashMap::new(),
             listings: OrderedListings::default(),
+            deliberate_listers: HashSet::new(),
             emulated_result: None,
         }
     }
@@ -278,6 +283,9 @@ impl SyscallObserver {
         };
         let follows = !(has(libc::O_NOFOLLOW) || has(libc::O_CREAT | libc::O_EXCL));
         self.on_path(call, path, follows, operation)?;
+        if matches!(operation, PathOperation::OpenDirectory) {
+            self.note_directory_spelling(call, path)?;
+        }
         if access_mode != 0
             && let Some(lookup) = self.look_up_if_sharing(call, path, follows)?
             && self.recorder.owner_of(&lookup.path) == PathOwner::SharedDirectory
@@ -289,6 +297,25 @@ impl SyscallObserver {
             self.recorder
                 .record_shared(|it| it.on_open_for_writing(appends));
         }
+        Ok(())
+    }
+
+    /// Python's import system lists the working directory by its absolute path, and `glob` as `.`.
+    fn note_directory_spelling(
+        &mut self,
+        call: &StoppedCall,
+        path: PathArgument,
+    ) -> io::Result<()> {
+        let text = call.read_string(call.arguments[path.path])?;
+        let is_interpreter = || {
+            let program = call.program_name();
+            let is_version = |it: char| it.is_ascii_digit() || it == '.';
+            LISTING_INTERPRETERS.contains(&program.to_string_lossy().trim_end_matches(is_version))
+        };
+        match matches!(&text[..], b"." | b"./") && is_interpreter() {
+            true => self.deliberate_listers.insert(call.thread),
+            false => self.deliberate_listers.remove(&call.thread),
+        };
         Ok(())
     }
 
@@ -409,9 +436,11 @@ impl SyscallObserver {
     }
 
     fn on_list(&mut self, call: &StoppedCall) -> io::Result<()> {
+        let is_from_script = self.deliberate_listers.remove(&call.thread);
         if let Some(directory) = self.workspace_path_of_descriptor(call)? {
-            self.recorder
-                .record_listing(directory, || call.is_from(&LISTING_PROGRAMS));
+            self.recorder.record_listing(directory, || {
+                is_from_script || call.is_from(&LISTING_PROGRAMS)
+            });
             self.emulated_result = self.listings.answer(call, &self.recorder)?;
         } else if call.path_of(call.integer(0))? == b"/proc" {
             self.recorder.record_process_listing();
