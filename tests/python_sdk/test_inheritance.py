@@ -1524,14 +1524,20 @@ def test_calls_inherit_the_settings_of_dask(tmp_path: Path) -> None:
             False,
         ),
         ("os.system('APP_SECRET=1; echo $APP_SECRET')", False),
+        ("subprocess.run([sys.executable, '-u', 'sign.py'])", True),
+        ("os.system(f'{sys.executable} sign.py')", True),
+        ("subprocess.run(['perl', '-e', 'print $ENV{APP_SECRET}'])", True),
+        ("subprocess.run(['perl', '-e', '$ENV{APP_SECRET} = 1'])", False),
+        ("subprocess.run(['wc', 'sign.py'])", False),
     ],
 )
-def test_shell_does_not_expand_a_withheld_variable(
+def test_child_process_does_not_miss_a_withheld_variable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, is_refused: bool
 ) -> None:
     monkeypatch.setenv("APP_SECRET", "pepper")
+    (tmp_path / "sign.py").write_text("import os; os.environ.get('APP_SECRET')")
     script = f"""
-        import os, subprocess
+        import os, subprocess, sys
         def sign(): {call}
         if __name__ == "__main__":
             with swarm.Executor() as pool:

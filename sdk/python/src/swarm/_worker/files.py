@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 from .. import _paths, _wire
 from .._errors import WorkspaceError
-from .shell_variables import PROCESS_EVENTS, unset_shell_variables
+from .child_variables import PROCESS_EVENTS, unset_child_variables
 
 # The sandbox's own directories, unless the caller has named a path in them.
 TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")
@@ -50,9 +50,9 @@ class WorkspaceObserver:
         self._hide_from_imports(settings.unlisted_directories)
 
     def _check_command(self, event: str, args: tuple[Any, ...]) -> None:
-        """Fail before a shell would take a withheld variable for an empty one."""
+        """Fail before a child process would take a withheld variable for an empty one."""
         if event in PROCESS_EVENTS:
-            for name in unset_shell_variables(event, args):
+            for name in unset_child_variables(event, args):
                 if name in self._environment.withheld:
                     self._environment.refuse(name)
 
