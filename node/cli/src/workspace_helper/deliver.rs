@@ -9,7 +9,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use swarm_api::ApiError;
 use swarm_api::view::InlineOrBlobOutput;
-use swarm_client::delivery::{DeliveryProblem, TaskChangeWriter, TaskResultChanges, below};
+use swarm_client::delivery::{
+    DeliveryProblem, TaskChangeWriter, TaskResultChanges, WorkerDifference, below,
+};
 use swarm_client::files::apply::Destination;
 use swarm_client::follow::TaskId;
 use swarm_protocol::Hash;
@@ -31,8 +33,7 @@ pub(super) struct DeliverRequest {
     changes: InlineOrBlobOutput,
     holders: Vec<String>,
     is_success: bool,
-    /// See [`TaskResultChanges::differing_variable`].
-    differing_variable: Option<String>,
+    worker_difference: Option<WorkerDifference>,
     /// Set if another process submitted the job: this process's working directory, which receives
     /// the files.
     attached_in: Option<ByteString>,
@@ -121,7 +122,7 @@ impl<'a> ChangeDeliverer<'a> {
                 archive: &request.changes,
                 holders: &request.holders,
                 is_success: request.is_success,
-                differing_variable: request.differing_variable.as_deref(),
+                worker_difference: request.worker_difference.as_ref(),
             },
         );
         self.jobs.push_front(job);

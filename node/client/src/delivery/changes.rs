@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use swarm_api::display::{pluralize, sanitize};
 use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskEndState};
 use swarm_api::{ApiError, ErrorCode, Remedy};
@@ -37,7 +37,7 @@ use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
     ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, UnsentStateMonitor,
-    changes_files, is_append, is_appended, removed_paths, unexpected_file_warning,
+    changes_files, has_new_file, is_append, is_appended, removed_paths, unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -84,8 +84,17 @@ pub struct TaskResultChanges<'a> {
     pub archive: &'a InlineOrBlobOutput,
     pub holders: &'a [String],
     pub is_success: bool,
-    /// A variable of the calling program for which the task's worker had another value.
-    pub differing_variable: Option<&'a str>,
+    pub worker_difference: Option<&'a WorkerDifference>,
+}
+
+/// A way in which a task's worker has differed from a local one. Its removals are then not trusted.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WorkerDifference {
+    /// It had another value for this variable of the calling program.
+    Variable(String),
+    /// It does not run the exit handler or destructor with this description.
+    SkippedCleanup(String),
 }
 
 /// A way in which the files after a task differ from those after a local run.
@@ -258,7 +267,7 @@ impl TaskChangeWriter {
             self.open_archive(changes)?,
             changes.is_success,
             false,
-            changes.differing_variable,
+            changes.worker_difference,
         )
     }
 
@@ -352,7 +361,7 @@ impl TaskChangeWriter {
         mut archive: TaskResultReader,
         is_success: bool,
         is_reused: bool,
-        differing_variable: Option<&str>,
+        worker_difference: Option<&WorkerDifference>,
     ) -> Result<Vec<DeliveryProblem>, ApiError> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
             library_error(ErrorCode::Failed, error, None)
@@ -378,18 +387,11 @@ impl TaskChangeWriter {
             if !misses.is_empty() {
                 return Ok(misses);
             }
-            if let Some(name) = differing_variable
-                && let Some(path) = removed_paths(&report).first()
+            let directory = &manifest.working_directory;
+            if let Some(problem) =
+                worker_difference.and_then(|it| it.refuse_removal(&task, &report, directory))
             {
-                let path = path.display_from(&manifest.working_directory);
-                return Ok(vec![DeliveryProblem {
-                    kind: DeliveryProblemKind::NotApplied,
-                    message: format!(
-                        "`{path}` was kept, because the call removed it without seeing your program's value of `{name}`"
-                    ),
-                    path: Some(path),
-                    remedy: None,
-                }]);
+                return Ok(vec![problem]);
             }
         }
         if let Some(warning) = discard_warning(&report, &manifest.working_directory)
@@ -542,6 +544,31 @@ impl TaskConsumer for ChangeDownloader {
             });
         }
         Ok(())
+    }
+}
+
+impl WorkerDifference {
+    /// The problem if the task has removed a file that a local worker may have kept or saved.
+    fn refuse_removal(
+        &self,
+        task: &WorkspaceTask,
+        report: &WorkspaceReport,
+        directory: &WorkspacePath,
+    ) -> Option<DeliveryProblem> {
+        let path = removed_paths(report).first()?.display_from(directory);
+        let cause = match self {
+            Self::Variable(name) => format!("without seeing your program's value of `{name}`"),
+            Self::SkippedCleanup(_) if has_new_file(task, report) => return None,
+            Self::SkippedCleanup(cleanup) => {
+                format!("without writing a file, and workers do not run {cleanup}")
+            }
+        };
+        Some(DeliveryProblem {
+            kind: DeliveryProblemKind::NotApplied,
+            message: format!("`{path}` was kept, because the call removed it {cause}"),
+            path: Some(path),
+            remedy: None,
+        })
     }
 }
 

@@ -41,7 +41,7 @@ use swarm_protocol::workspace::{
 
 pub(crate) use self::changes::download_changes;
 pub use self::changes::{
-    DeliveryProblem, DeliveryProblemKind, TaskChangeWriter, TaskResultChanges,
+    DeliveryProblem, DeliveryProblemKind, TaskChangeWriter, TaskResultChanges, WorkerDifference,
 };
 pub use self::fetch::{attach_to_commands, below};
 pub use self::joblog::check_job_log;

@@ -285,11 +285,7 @@ class RemoteJob:
             self.later_modules.update(missed)
             output.discard()
             return TaskResult(has_missed_files=True)
-        differences = [
-            it.name for it in events if isinstance(it, _wire.StateDifference)
-        ]
-        differing = min(differences, default=None) if self.would_fork else None
-        delivery = self._deliver_files(index, record, differing)
+        delivery = self._deliver_files(index, record, self._find_difference(events))
         problem: Error | None = delivery.error
         # The results of these calls go to their parents, which cannot judge them.
         if not problem and (missed_by_children := missed_modules(report.other_events)):
@@ -322,8 +318,19 @@ class RemoteJob:
         ]
         return TaskResult(results, problem=problem)
 
+    def _find_difference(self, events: Sequence[_wire.Event]) -> dict[str, str] | None:
+        """Return a way in which a task's worker has differed from a local one."""
+        names = [it.name for it in events if isinstance(it, _wire.StateDifference)]
+        if names and self.would_fork:
+            return {"variable": min(names)}
+        cleanups = [it for it in events if isinstance(it, _wire.SkippedCleanup)]
+        return {"skipped_cleanup": min(cleanups).description} if cleanups else None
+
     def _deliver_files(
-        self, index: int, record: TaskRecord, differing_variable: str | None = None
+        self,
+        index: int,
+        record: TaskRecord,
+        worker_difference: dict[str, str] | None = None,
     ) -> _workspace.DeliveryResult:
         delivery = _workspace.deliver(
             self.connection,
@@ -331,7 +338,7 @@ class RemoteJob:
             index,
             record,
             self.attached_in,
-            differing_variable,
+            worker_difference,
         )
         if delivery.error:  # the user may fetch the files again
             self.receipt = None

@@ -70,7 +70,7 @@ pub(super) use self::policy::has_ignore_rules;
 use self::policy::spellings::SpellingChecker;
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
-pub(crate) use self::unsent_state::{UnsentStateMonitor, removed_paths};
+pub(crate) use self::unsent_state::{UnsentStateMonitor, has_new_file, removed_paths};
 use self::variables::WithheldVariableMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;

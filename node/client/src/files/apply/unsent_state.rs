@@ -256,7 +256,7 @@ pub(crate) fn removed_paths(report: &WorkspaceReport) -> BTreeSet<&WorkspacePath
 }
 
 /// Whether a task has written or moved a file, other than by appending to it.
-fn has_new_file(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
+pub(crate) fn has_new_file(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
     report.changes.iter().any(|it| match it.kind {
         FileChangeKind::Write { .. } => !is_appended(task, report, &it.path),
         FileChangeKind::Link { .. } => true,

@@ -192,6 +192,7 @@ class CallRunner:
         self.files_of_import: list[OpenFile] = []
         self.own_files: list[str] = []
         self.skipped_cleanups: list[str] = []
+        self.unreported_cleanups: list[str] = []
         self.differences: set[str] = set()
         self.repeated_differences: list[str] = []
         self.initializer_outcome: _wire.CallOutcome | None = None
@@ -293,6 +294,7 @@ class CallRunner:
         self.files_of_import = []
         # The caller judges the removals of each task by them.
         self.repeated_differences = sorted(self.differences)
+        self.unreported_cleanups = self.skipped_cleanups
         threads = set(threading.enumerate())
         seconds = 0.0
         is_stale = False
@@ -404,8 +406,8 @@ class CallRunner:
         events = self.context.take_events()
         if not is_initializer:
             events += tuple(map(_wire.StateDifference, self.take_differences()))
-            events += tuple(map(_wire.SkippedCleanup, self.skipped_cleanups))
-            self.skipped_cleanups = []
+            events += tuple(map(_wire.SkippedCleanup, self.unreported_cleanups))
+            self.unreported_cleanups = []
         outcome = outcome._replace(seconds=seconds, events=events, files=files)
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)
