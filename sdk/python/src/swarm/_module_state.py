@@ -144,7 +144,7 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
             state.update(plain_defaults(name, value))
             if with_variables and PRIVATE_NAME.match(name):
                 state[name] = value  # it may be bound to another function
-        elif issubclass(kind, type) and value.__module__ == namespace["__name__"]:
+        elif issubclass(kind, type) and is_defined_in(value, namespace):
             for inner_name, inner in list(vars(value).items()):
                 if type(inner) is types.FunctionType:
                     state.update(plain_defaults(f"{name}.{inner_name}", inner))
@@ -167,6 +167,12 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
             state[name] = value
             state.update(nested_items(name, value, namespace))
     return state
+
+
+def is_defined_in(cls: type, namespace: Mapping[str, Any]) -> bool:
+    names = {cls.__module__, namespace["__name__"]}
+    # A worker may rename the script after its import.
+    return len(names) == 1 or names == {"__main__", "__mp_main__"}
 
 
 def is_own_record(value: Any, namespace: Mapping[str, Any]) -> bool:

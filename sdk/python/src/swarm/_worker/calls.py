@@ -264,7 +264,7 @@ class CallRunner:
                 self.workspace.importing_script(would_fork=startup.would_fork),
                 WriteGuard(shared_directories, can_revert=can_revert),
             ):
-                self.loader.script.execute()
+                self.loader.script.execute(would_fork=startup.would_fork)
                 if startup.would_fork:
                     _settings.reset_all()
         except BaseException as error:

@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import copy
 import hashlib
+import logging
 import marshal
 import pickle
 import sys
@@ -77,12 +78,22 @@ class ImportedScript:
         self._buffers: dict[_wire.VariableKey, Any] = {}
         self._unsent: dict[str, str] = {}
         self._initial_digests: dict[_wire.VariableKey, bytes] = {}
+        self._checked_attributes: dict[_wire.VariableKey, dict[str, bytes]] = {}
 
-    def execute(self) -> None:
-        """Run the script's top level."""
+    def execute(self, *, would_fork: bool) -> None:
+        """Run the script's top level.
+
+        If a local pool `would_fork`, the script is called `__main__` afterwards, and its
+        logger from the start.
+        """
         sys.modules["__main__"] = sys.modules[_wire.SCRIPT_MODULE] = self._module
         namespace = vars(self._module)
+        if would_fork:
+            loggers = logging.root.manager.loggerDict
+            loggers[_wire.SCRIPT_MODULE] = logging.getLogger("__main__")
         exec(self._code, namespace)
+        if would_fork:
+            namespace["__name__"] = "__main__"
         constants = {name: namespace.get(name) for name in self._constant_names}
         for name, buffer in buffers.find_shared(constants).items():
             self._buffers[_wire.VariableKey(None, name)] = buffer
