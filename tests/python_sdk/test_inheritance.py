@@ -1714,6 +1714,38 @@ def test_inputs_stay_if_a_skipped_exit_handler_would_save_the_results(
     assert [it.exists() for it in inputs] == [not saves_result] * 2
 
 
+@pytest.mark.parametrize(
+    "base, methods, is_dropped",
+    [
+        ("object", "def __getstate__(self): return {}", True),
+        ("numpy.ndarray", "def __new__(cls): return numpy.zeros(1).view(cls)", True),
+        ("object", "def __getstate__(self): return {'names': self.names}", False),
+    ],
+)
+def test_state_that_the_pickle_of_a_global_drops_protects_files(
+    tmp_path: Path, base: str, methods: str, is_dropped: bool
+) -> None:
+    (tmp_path / "a").write_text("1")
+    script = f"""
+        import multiprocessing, numpy, os, threading
+        class Catalog({base}):
+            names = ()
+            {methods}
+        catalog = None
+        def prune(name):
+            if name not in catalog.names:
+                os.remove(name)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            catalog = Catalog()
+            catalog.names, catalog.lock = ["a"], threading.Lock()
+            with swarm.Executor() as pool:
+                pool.submit(prune, "a").exception()
+    """
+    assert ("`catalog.names`" in run_script(script, tmp_path).stderr) == is_dropped
+    assert (tmp_path / "a").exists()
+
+
 def test_spawned_workers_keep_what_their_import_has_read(tmp_path: Path) -> None:
     (tmp_path / "offset").write_text("0")
     script = """

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from cloudpickle import cloudpickle as cloudpickle_internals
 
 from . import _packages, _wire
+from ._custom_pickles import digest_droppable_attributes
 from ._fork_snapshot import ForkSnapshot
 from ._machine_local import MachineLocalStateError, reject_shared_object
 from ._main_script import (
@@ -170,7 +171,8 @@ class ScriptVariables:
                 else ""
             )
             return _wire.Variable, (key, _wire.UnsentVariable(reason))
-        return _wire.Variable, (key, value)
+        digests = digest_droppable_attributes(value) if self._fork else None
+        return _wire.Variable, (key, value, digests or None)
 
     def value(self, key: _wire.VariableKey) -> Any:
         """Return the current value of a variable."""

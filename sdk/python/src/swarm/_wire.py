@@ -142,10 +142,15 @@ class VariableKey(NamedTuple):
 
 
 class Variable(NamedTuple):
-    """A variable of the script with its value at submission. Part of `Definitions.payload`."""
+    """A variable of the script with its value at submission. Part of `Definitions.payload`.
+
+    Attributes:
+        attribute_digests: Those of the value's attributes that its pickle may lack.
+    """
 
     key: VariableKey
     value: Any
+    attribute_digests: dict[str, bytes] | None = None
 
 
 class UnsentVariable(NamedTuple):

@@ -24,6 +24,7 @@ from typing import Any
 
 from .. import _stand_ins, _wire
 from .._canonical import CanonicalPickler
+from .._custom_pickles import find_dropped_attributes
 from .._errors import SerializationError, import_hint
 from .._module_state import digest_deeply
 from . import buffers
@@ -42,12 +43,14 @@ class SentVariable:
 
     Attributes:
         referenced_ids: The ids of the values of other variables that its value contains.
+        attribute_digests: As in `_wire.Variable`.
     """
 
     key: _wire.VariableKey
     value: Any
     digest: str
     referenced_ids: set[int]
+    attribute_digests: dict[str, bytes] | None = None
 
 
 class ImportedScript:
@@ -130,19 +133,21 @@ class ImportedScript:
         self, variables: Sequence[_wire.Variable], earlier: Sequence[SentVariable]
     ) -> list[SentVariable]:
         """Hash the variables of a call. `earlier` are those of an equal pickle, if any."""
-        values = (value for _, value in variables if type(value) not in IMMUTABLE_TYPES)
+        values = (it.value for it in variables if type(it.value) not in IMMUTABLE_TYPES)
         ids = set(map(id, values))
         known = {it.key: it for it in earlier if not it.referenced_ids}
         prepared = []
-        for key, value in variables:
+        for key, value, attributes in variables:
             if type(value) is _wire.UnsentVariable:
                 prepared += self._prepare_unsent(key, value)
-            elif key in known:
-                prepared.append(SentVariable(key, value, known[key].digest, set()))
+                continue
+            found_ids: set[int] = set()
+            if key in known:
+                digest = known[key].digest
             else:
                 pickler = VariablePickler(ids - {id(value)})
-                digest = pickler.digest_or_unique(value)
-                prepared.append(SentVariable(key, value, digest, pickler.found_ids))
+                digest, found_ids = pickler.digest_or_unique(value), pickler.found_ids
+            prepared.append(SentVariable(key, value, digest, found_ids, attributes))
         return prepared
 
     def assign(self, variables: Sequence[SentVariable]) -> None:
@@ -192,6 +197,8 @@ class ImportedScript:
         for variable, own in kept:
             if variable.key in compared and variable.key not in self._buffers:
                 variable.value = own  # this frees the copy
+        for variable in variables:
+            self._check_attributes(variable)
 
     def take_differences(self) -> list[str]:
         """Return the variables that differ here, because their values could not be sent."""
@@ -210,6 +217,17 @@ class ImportedScript:
         else:
             return error
         return SerializationError(reason).with_traceback(error.__traceback__)
+
+    def _check_attributes(self, variable: SentVariable) -> None:
+        """Note what a variable's pickle has dropped, before any call can have changed that."""
+        key, digests = variable.key, variable.attribute_digests
+        if not digests or key in self._pinned:
+            return
+        if self._checked_attributes.get(key) != digests:
+            self._checked_attributes[key] = digests
+            value = self._namespace(key).get(key.name)
+            dropped = find_dropped_attributes(value, digests)
+            self._differences += (f"{key.name}.{name}" for name in dropped)
 
     def _prepare_unsent(
         self, key: _wire.VariableKey, unsent: _wire.UnsentVariable
