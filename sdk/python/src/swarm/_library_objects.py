@@ -1,4 +1,4 @@
-"""Pickles by reference the objects of which a library has one per process.
+"""Pickles by reference the objects of which a library has one per process, and others as a local pool does.
 
 After `from os import environ`, a copy would carry the withheld variables to the worker, and the
 library would not see what a call does to it.
@@ -7,6 +7,7 @@ library would not see what a call does to it.
 from __future__ import annotations
 
 import os
+import pickle
 import pkgutil
 import sys
 from typing import Any
@@ -32,4 +33,15 @@ def reduce_settings(value: Any) -> Any:
     decimal = sys.modules.get("decimal")
     if decimal and type(value) is decimal.Context and value is decimal.getcontext():
         return decimal.getcontext, ()
+    return None
+
+
+def reduce_swapped_array(value: Any) -> Any:
+    """Reduce a NumPy array in a foreign byte order as a local pool does, or return ``None``.
+
+    Before protocol 5, unpickling converts it to the native order.
+    """
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
+    if type(value) is array_type and not value.dtype.isnative:
+        return value.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
     return None

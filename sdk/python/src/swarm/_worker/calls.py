@@ -27,6 +27,7 @@ import cloudpickle
 
 from .. import _settings, _stand_ins, _wire
 from .._errors import SerializationError
+from .._library_objects import reduce_swapped_array
 from .context import InheritedContext, keep_warning_filters
 from .destructors import skip_destructors
 from .file_metadata import FileMetadataGuard
@@ -463,6 +464,13 @@ def describe(call: LoadedCall) -> str:
     return f"the call `{function_name}({', '.join(arguments)})`"
 
 
+class ResultPickler(cloudpickle.Pickler):
+    """Gives the caller the arrays that it would get from a local pool."""
+
+    def reducer_override(self, value: Any) -> Any:
+        return reduce_swapped_array(value) or super().reducer_override(value)
+
+
 def serialize(value: Any, task: TaskDirectory) -> _wire.Payload:
     buffers: list[_wire.Part] = []
 
@@ -472,8 +480,9 @@ def serialize(value: Any, task: TaskDirectory) -> _wire.Payload:
             buffers.append(task.write(buffer.raw()))
         return is_small
 
-    data = cloudpickle.dumps(value, buffer_callback=take_large_buffer)
-    return _wire.Payload(task.write(data), tuple(buffers))
+    file = io.BytesIO()
+    ResultPickler(file, buffer_callback=take_large_buffer).dump(value)
+    return _wire.Payload(task.write(file.getvalue()), tuple(buffers))
 
 
 def serialize_result(value: Any, task: TaskDirectory) -> _wire.Payload:
