@@ -1746,6 +1746,18 @@ def test_state_that_the_pickle_of_a_global_drops_protects_files(
     assert (tmp_path / "a").exists()
 
 
+def test_extending_a_list_of_a_library_is_reported(tmp_path: Path) -> None:
+    script = """
+        import multiprocessing, urllib.parse
+        def work(name): return urllib.parse.urljoin("s3://bucket/", name)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            urllib.parse.uses_relative.append("s3")
+            list(swarm.map(work, ["a"]))
+    """
+    assert "does not apply to them" in run_script(script, tmp_path).stderr
+
+
 def test_spawned_workers_keep_what_their_import_has_read(tmp_path: Path) -> None:
     (tmp_path / "offset").write_text("0")
     script = """

@@ -23,7 +23,8 @@ from ._module_state import imported_modules
 from ._pickle import is_random_generator
 
 SETUP_FUNCTION = re.compile(
-    r"(^|[._])(add|config|disable|enable|install|load|patch|register|seed|set|update|use)[^.]*$"
+    r"(^|[._])(add|append|config|disable|enable|extend|insert|install|load|patch|register"
+    r"|seed|set|update|use)[^.]*$"
 )
 SETUP_CONTEXT = re.compile(r"(config|context|errstate|grad|mode|options?|settings?)$")
 # What workers inherit, and what does not affect their results.
