@@ -1758,6 +1758,27 @@ def test_extending_a_list_of_a_library_is_reported(tmp_path: Path) -> None:
     assert "does not apply to them" in run_script(script, tmp_path).stderr
 
 
+@pytest.mark.parametrize("is_sequential", [False, True])
+def test_jobs_that_each_leave_a_directory_to_the_other_are_reported(
+    tmp_path: Path, is_sequential: bool
+) -> None:
+    (tmp_path / "inbox").mkdir()
+    for name in "abc":
+        (tmp_path / "inbox" / name).write_text(name)
+    script = f"""
+        import os
+        def archive(name): os.renames(f"inbox/{{name}}", name)
+        if __name__ == "__main__":
+            first = swarm.map(archive, ["a"])
+            if {is_sequential}:
+                list(first)
+            second = swarm.map(archive, ["b"])
+            list(first), list(second)
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert ("examined its entries" in stderr) != is_sequential
+
+
 def test_spawned_workers_keep_what_their_import_has_read(tmp_path: Path) -> None:
     (tmp_path / "offset").write_text("0")
     script = """

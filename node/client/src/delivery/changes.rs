@@ -36,8 +36,9 @@ use super::state::{LocalRunState, trash_directory};
 use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
-    ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, UnsentStateMonitor,
-    changes_files, has_new_file, is_append, is_appended, removed_paths, unexpected_file_warning,
+    ApplyOptions, ApplyProblem, ChangeApplier, Destination, SharedListingMonitor, TaskChanges,
+    UnsentStateMonitor, changes_files, has_new_file, is_append, is_appended, removed_paths,
+    unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -56,6 +57,8 @@ const HELPER_RUN_VARIABLE: &str = "SWARM_HELPER_RUN";
 static HAS_WARNED_ABOUT_DISCARDED_FILE: AtomicBool = AtomicBool::new(false);
 static HAS_WARNED_ABOUT_LATE_FILE: AtomicBool = AtomicBool::new(false);
 static UNSENT_STATE_MONITOR: Mutex<UnsentStateMonitor> = Mutex::new(UnsentStateMonitor::new());
+static SHARED_LISTING_MONITOR: Mutex<SharedListingMonitor> =
+    Mutex::new(SharedListingMonitor::new());
 static HAS_REMOVED_EXPIRED_STATE: AtomicBool = AtomicBool::new(false);
 
 /// Applies the changes of one job's tasks to one destination, whose journal it keeps locked.
@@ -406,7 +409,12 @@ impl TaskChangeWriter {
             self.client.frontend.warn(sanitize(&warning));
         }
         if self.checker.is_some() {
-            let warnings = UNSENT_STATE_MONITOR.lock().check(&manifest, &task, &report);
+            let mut warnings = UNSENT_STATE_MONITOR.lock().check(&manifest, &task, &report);
+            if is_success {
+                let mut monitor = SHARED_LISTING_MONITOR.lock();
+                let job = &self.options.job.full_id;
+                warnings.extend(monitor.check(job, &manifest, &task, &report));
+            }
             for warning in warnings {
                 self.client.frontend.warn(sanitize(&warning));
             }

@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_protocol::workspace::{
-    AccessKinds, CommandPart, FileChange, FileChangeKind, WorkspacePath, WorkspaceReport,
-    WorkspaceTask,
+    AccessKinds, CommandPart, FileChange, FileChangeKind, WorkspaceManifest, WorkspacePath,
+    WorkspaceReport, WorkspaceTask,
 };
 
 use super::{ChangeApplier, TaskChanges};
+use crate::files::tree::FileTree;
 
 /// With fewer tasks, a local run could well have had all of them list a directory before any wrote.
 const LISTING_TASKS_MIN: usize = 3;
@@ -44,6 +45,13 @@ pub(super) struct CoordinationMonitor {
     has_reported_read: bool,
 }
 
+/// Compares the listings of different jobs, over which a pool spreads its calls.
+pub(crate) struct SharedListingMonitor {
+    /// The latest job that has changed and then listed each directory.
+    jobs: BTreeMap<WorkspacePath, String>,
+    has_warned: bool,
+}
+
 #[derive(Default)]
 struct MarkerDirectories {
     created: BTreeSet<WorkspacePath>,
@@ -61,14 +69,13 @@ impl ChangeApplier {
         {
             return;
         }
-        let mut listed = self.listed_after_change(result).into_iter();
+        let mut listed =
+            listed_after_change(&self.manifest, result.task, result.report).into_iter();
         let shared = listed.find_map(|it| self.coordination.directories.replace(it));
         let shared = shared.or_else(|| self.count_listings_of_outputs(result));
         if let Some(directory) = shared {
-            let directory = directory.display_from(&self.manifest.working_directory);
-            self.warnings.push(format!(
-                "several tasks changed `{directory}` and examined its entries, without seeing each other's changes; if they need to, do that step after the job"
-            ));
+            self.warnings
+                .push(stale_listing_warning(&directory, &self.manifest));
             self.coordination.has_reported_directory = true;
         } else if let Some(directory) = self
             .find_shared_number(result)
@@ -291,23 +298,66 @@ impl ChangeApplier {
             }
         }
     }
+}
 
-    /// The directories to which a task has added an entry or from which it has removed one for good,
-    /// and that it has listed afterwards.
-    fn listed_after_change(&self, result: &TaskChanges<'_>) -> BTreeSet<WorkspacePath> {
-        let Some(log) = &result.report.accesses else {
-            return BTreeSet::new();
-        };
-        let changes = result.report.changes.iter();
-        changes
-            .filter(|it| {
-                it.kind == FileChangeKind::Remove
-                    || self.manifest.entry(result.task, &it.path).is_none()
-            })
-            .filter_map(|it| it.path.parent())
-            .filter(|it| log.kinds(it).contains(AccessKinds::OBSERVED_AFTER_CHANGE))
-            .collect()
+impl SharedListingMonitor {
+    pub(crate) const fn new() -> Self {
+        Self {
+            jobs: BTreeMap::new(),
+            has_warned: false,
+        }
     }
+
+    /// Returns a warning, at most once, if a task of `job` and one of another job have changed and listed a
+    /// directory without seeing each other. The task's changes must not have been applied.
+    pub(crate) fn check(
+        &mut self,
+        job: &str,
+        manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
+        report: &WorkspaceReport,
+    ) -> Option<String> {
+        if self.has_warned {
+            return None;
+        }
+        // A job that was submitted after the other's delivery has seen that.
+        let has_changed = |directory: &WorkspacePath| {
+            let local = FileTree::default().status(directory).ok().flatten();
+            local.map(|it| it.modified) != manifest.entry(task, directory).map(|it| it.modified)
+        };
+        let mut listed = listed_after_change(manifest, task, report).into_iter();
+        let shared = listed.find(|directory| {
+            let earlier = self.jobs.insert(directory.clone(), job.to_owned());
+            earlier.is_some_and(|it| it != job) && has_changed(directory)
+        })?;
+        self.has_warned = true;
+        Some(stale_listing_warning(&shared, manifest))
+    }
+}
+
+/// The directories to which a task has added an entry or from which it has removed one for good,
+/// and that it has listed afterwards.
+fn listed_after_change(
+    manifest: &WorkspaceManifest,
+    task: &WorkspaceTask,
+    report: &WorkspaceReport,
+) -> BTreeSet<WorkspacePath> {
+    let Some(log) = &report.accesses else {
+        return BTreeSet::new();
+    };
+    let changes = report.changes.iter();
+    changes
+        .filter(|it| it.kind == FileChangeKind::Remove || manifest.entry(task, &it.path).is_none())
+        .filter_map(|it| it.path.parent())
+        .filter(|it| log.kinds(it).contains(AccessKinds::OBSERVED_AFTER_CHANGE))
+        .collect()
+}
+
+fn stale_listing_warning(directory: &WorkspacePath, manifest: &WorkspaceManifest) -> String {
+    let directory = directory.display_from(&manifest.working_directory);
+    format!(
+        "several tasks changed `{directory}` and examined its entries, without seeing each other's changes; if they need to, do that step after the job"
+    )
 }
 
 fn is_in_command(task: &WorkspaceTask, text: &str) -> bool {

@@ -57,6 +57,7 @@ use self::clock::NodeClockCheck;
 use self::commit::TaskPlan;
 pub use self::commit::finish_commits;
 use self::coordination::CoordinationMonitor;
+pub(crate) use self::coordination::SharedListingMonitor;
 pub use self::error::ApplyError;
 use self::inputs::InputMonitor;
 pub(crate) use self::inputs::unexpected_file_warning;
