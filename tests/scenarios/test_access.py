@@ -1787,6 +1787,12 @@ class TestSharedFiles:
         machine.succeed("swarm run ./add.sh ::: a b")
         assert machine.read("out/log") == "1\n2\n"
 
+    @pytest.mark.parametrize("option, is_reported", [("", True), ("--cpus 1", False)])
+    def test_cpu_count_is_reported(self, machine, option, is_reported):
+        run = machine.succeed(f"swarm run {option} --once 'echo $(nproc)'")
+
+        assert ("`nproc` prints 1" in run.stderr) == is_reported
+
 
 class TestNetwork:
     CONNECT = "(: < /dev/tcp/127.0.0.1/9) 2>/dev/null || echo fallback"

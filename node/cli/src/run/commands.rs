@@ -122,6 +122,9 @@ impl CommandList {
             .take_while(|it| !it.to_string_lossy().starts_with(ITEMS_SEPARATOR));
         let command = Vec::from_iter(command.map(|it| it.as_encoded_bytes())).join(&b' ');
         dialect_warnings(&command).iter().for_each(|it| warn(it));
+        if args.job.cpus.is_none() && asks_for_cpu_count(&command) {
+            warn("`nproc` prints 1 in a task; `--cpus N` gives each more CPUs");
+        }
         let groups_items = args.parallel.groups_items();
         if !args.in_place {
             reject_private_items(&expanded, &url_items, groups_items)?;
@@ -364,4 +367,10 @@ fn show_progress(bar: &OnceCell<Box<dyn TransferProgress>>, progress: CapturePro
 
 fn warn(warning: &str) {
     stderr_line!("warning: {warning}");
+}
+
+/// Whether a line runs `nproc`, and that would obey the default of `OMP_NUM_THREADS`.
+fn asks_for_cpu_count(line: &[u8]) -> bool {
+    let mut words = line.split(|byte| !byte.is_ascii_alphanumeric() && !b"_-.".contains(byte));
+    words.any(|it| it == b"nproc") && std::env::var_os("OMP_NUM_THREADS").is_none()
 }
