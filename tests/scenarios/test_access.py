@@ -1787,6 +1787,29 @@ class TestSharedFiles:
         machine.succeed("swarm run ./add.sh ::: a b")
         assert machine.read("out/log") == "1\n2\n"
 
+    @pytest.mark.parametrize(
+        "command, is_reported",
+        [("'grep -qx {} seen || echo {}'", True), ("sh step", True), ("echo", False)],
+    )
+    def test_commands_that_read_their_output_file_are_reported(
+        self, machine, command, is_reported
+    ):
+        machine.write({"seen": "", "step": "grep -qx $1 seen || echo $1"})
+
+        run = machine.succeed(f"swarm run -j1 {command} ::: a b a >> seen")
+        assert ("output of earlier ones" in run.stderr) == is_reported
+
+    @pytest.mark.parametrize("text, is_reported", [("./out", True), ("to out", False)])
+    def test_name_that_is_streamed_before_its_file_is_reported(
+        self, machine, text, is_reported
+    ):
+        gate = Gate()
+        command = f"echo 1 > out; echo {text}; {gate}"
+        run = machine.start(f"swarm run --lb --once '{command}' | cat")
+        run.wait_until("the line arrives", lambda: text in run.stdout)
+
+        assert ("before that file arrived" in gate.open_for(run).stderr) == is_reported
+
     @pytest.mark.parametrize("option, is_reported", [("", True), ("--cpus 1", False)])
     def test_cpu_count_is_reported(self, machine, option, is_reported):
         run = machine.succeed(f"swarm run {option} --once 'echo $(nproc)'")

@@ -23,6 +23,7 @@ mod joblog;
 mod misses;
 mod ordering;
 mod originals;
+mod output_order;
 mod problems;
 mod project_record;
 mod running_tasks;

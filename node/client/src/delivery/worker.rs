@@ -23,6 +23,7 @@ use super::joblog::JobLogWriter;
 use super::misses::{MissesByTask, UNCHECKED_WARNING, describe_miss, remedy_for, violation_of};
 use super::ordering::{ApplyQueue, ApplyTurn, PrintQueue};
 use super::originals::OriginalFileCache;
+use super::output_order::OutputOrderMonitor;
 use super::problems::{
     Advice, ProblemLog, command_name, discard_warning, explain_violations, status_advice,
     task_name, unsent_path,
@@ -127,6 +128,7 @@ pub(super) struct DeliveryWorker {
     /// The warnings that have been printed about checks.
     warnings: HashSet<String>,
     has_discarded_file: bool,
+    output_order: OutputOrderMonitor,
     /// Whether the user sees the output, and can be asked.
     is_watched: bool,
 }
@@ -189,6 +191,7 @@ impl DeliveryWorker {
             misses: MissesByTask::new(),
             warnings: HashSet::new(),
             has_discarded_file: false,
+            output_order: OutputOrderMonitor::new(printer.stdout_destination()),
             is_watched: printer.is_watched(),
             applier,
             originals,
@@ -550,6 +553,11 @@ impl DeliveryWorker {
                 .check_variables(job.task(task.position), report);
             if !changes_files(report) {
                 self.applier.check_inputs(job.task(task.position), report);
+            }
+            let streamed = self.printer.streamed_stdout(task.result.id);
+            if let Some(warning) = self.output_order.check(&job.manifest, report, streamed) {
+                self.printer
+                    .notify(Notice::new(NoticeLevel::Warning, sanitize(&warning)))?;
             }
         }
         let mut changes = Vec::new();
