@@ -1157,6 +1157,15 @@ class TestUndo:
         machine.succeed("swarm run --once 'sh < step'; swarm undo")
         assert machine.files() == before
 
+    @pytest.mark.parametrize("command", ["mv", "cp -p"])
+    def test_ignore_file_with_an_old_time_is_taken_back(self, machine, command):
+        machine.write({"rules": "pw\n", "pw": "1"})
+        machine.succeed("touch -d @1 rules")
+        before = machine.files()
+
+        machine.succeed(f"swarm run --once {command} rules .swarmignore; swarm undo")
+        assert machine.files() == before
+
     def test_pattern_stays_for_a_newer_file_behind_a_link(self, machine):
         machine.write({"../d/other": "", ".swarmignore": "x\n"})
         machine.succeed("ln -s ../d data")

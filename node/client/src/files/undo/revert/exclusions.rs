@@ -123,7 +123,10 @@ impl RunReverter<'_> {
         let ignore_file = change.path;
         // A task may have dated it in the future, but cannot set its change time.
         let changed_at = change_time(ignore_file)?;
-        let written_at = status.modified.min(change.delivered_at).min(changed_at);
+        // A moved file or a copy has the time of its source.
+        let written_at = (status.modified.max(change.delivery.started_at))
+            .min(change.delivered_at)
+            .min(changed_at);
         let has_edited_rules = rustix::fs::stat(as_std_path(ignore_file))
             .is_ok_and(|it| FileStatus::from_stat(&it).modified > change.delivered_at);
         if status.kind == LocalFileKind::Symlink && has_edited_rules {
