@@ -4518,6 +4518,21 @@ class TestUnnamedFiles:
 
         assert "`d/trip.2026-journal`" in machine.succeed("swarm plan job.toml").stderr
 
+    @pytest.mark.parametrize("link", [".env", "app/settings"])
+    def test_target_of_a_private_link_is_withheld_like_the_link(self, machine, link):
+        machine.write({"conf/prod": "private", "conf/other": "1", "app/a": "2"})
+        machine.write({".swarmignore": "settings\n"})
+        machine.succeed(f"ln -sr conf/prod {link}")
+
+        assert "conf/prod (" not in self.sent(machine, "ls ::: conf")
+        assert_failed(machine.run("swarm run --once 'mv c*/p* app'"), "later jobs")
+        machine.succeed("swarm run --once find . -type l -delete")
+        assert_failed(machine.run("swarm run --once grep -r priv ."), "conf/prod")
+
+        machine.write({".swarmignore": ""})
+        is_sent = "conf/prod (" in self.sent(machine, "ls ::: conf")
+        assert is_sent == (link != ".env")
+
     def test_option_excludes_a_name_that_starts_like_a_comment(self, machine):
         machine.write({"#pw#": "private", "other": "1"})
 

@@ -63,6 +63,8 @@ pub enum CaptureError {
         link: WorkspacePath,
         target: WorkspacePath,
     },
+    #[error("cannot record in the state directory which files are private through links")]
+    PrivacyRecord(#[source] io::Error),
     #[error(transparent)]
     IgnorePattern(#[from] IgnorePatternError),
     #[error("cannot read `{}`", path.display())]
@@ -104,6 +106,9 @@ impl CaptureError {
             }
             Self::DerivedHiddenPath(_) => {
                 "check the items; if that path is meant, spell it out in the command"
+            }
+            Self::PrivacyRecord(_) => {
+                "free some disk space, or set `XDG_STATE_HOME` to another directory"
             }
             Self::IgnorePattern(_) => "patterns have the syntax of `.gitignore`",
             Self::LinkToWithheldFile { .. }

@@ -59,8 +59,10 @@ impl WorkspacePlanner<'_> {
         }
         let links = self.file_system.links_of(resolved);
         self.selector.apply_patterns_through(&links);
+        let is_directory = resolved.is_directory();
         Ok(self.selector.is_within_credential(path)
-            || self.selector.is_excluded(path, resolved.is_directory())?)
+            || self.selector.is_excluded(path, is_directory)?
+            || self.selector.is_behind_private_link(path, is_directory)?)
     }
 
     /// Whether a path is excluded, or is a hidden or ignored directory, or one outside the project. A part
@@ -80,7 +82,9 @@ impl WorkspacePlanner<'_> {
         let is_private_directory = is_directory
             && (!self.selector.is_in_project(path)
                 || self.selector.is_within_ignored_directory(path));
-        Ok(is_private_directory || self.selector.is_excluded(path, is_directory)?)
+        Ok(is_private_directory
+            || self.selector.is_excluded(path, is_directory)?
+            || self.selector.is_behind_private_link(path, is_directory)?)
     }
 
     /// Fails if an item is or lies in a credential outside the working directory that is not included.

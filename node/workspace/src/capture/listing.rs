@@ -5,6 +5,7 @@
 //! - The work depends on the limits below, not on the size of the user's tree.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::rc::Rc;
 
@@ -103,7 +104,8 @@ impl WorkspacePlanner<'_> {
         walk.pending = in_version_control;
         self.list_pending(&mut walk)?;
 
-        self.keep_aliases_on_demand(&walk);
+        self.keep_aliases_on_demand(&walk)
+            .map_err(CaptureError::PrivacyRecord)?;
         walk.candidates.retain(|(_, path, _)| {
             !named_files.contains(path) && !self.is_document_beside_script(path)
         });
@@ -121,9 +123,9 @@ impl WorkspacePlanner<'_> {
 
     /// Records the files that are private only through a link, to them or to their patterns. They then stay
     /// private for everything that asks the selector, and whatever becomes of the links.
-    fn keep_aliases_on_demand(&mut self, walk: &ListingWalk) {
+    fn keep_aliases_on_demand(&mut self, walk: &ListingWalk) -> io::Result<()> {
         let Some(state_directory) = self.request.state_directory else {
-            return;
+            return Ok(());
         };
         let files = walk.candidates.iter().map(|(_, path, _)| path);
         let hard_links = files.chain(&walk.later_candidates).filter(|path| {
@@ -133,20 +135,12 @@ impl WorkspacePlanner<'_> {
         let mut aliases = Vec::from_iter(hard_links.chain(&walk.private_targets));
         aliases.extend(&walk.ignored_by_linked_rules);
         aliases.retain(|it| self.selector.is_in_project(it) && **it != self.working_directory);
-        let recorded = aliases
-            .into_iter()
-            .try_for_each(|it| self.selector.keep_on_demand(state_directory, it))
-            .and_then(|()| {
-                self.selector
-                    .keep_pattern_locations(state_directory, &self.working_directory)
-            })
-            .and_then(|()| self.selector.sync_records());
-        if let Err(error) = recorded {
-            self.warnings.insert(format!(
-                "later jobs may send the files behind hidden or git-ignored links, because their \
-                 paths cannot be recorded: {error}"
-            ));
+        for path in aliases {
+            self.selector.keep_on_demand(state_directory, path)?;
         }
+        self.selector
+            .keep_pattern_locations(state_directory, &self.working_directory)?;
+        self.selector.sync_records()
     }
 
     /// Whether a file is outside the project, beside a script, and no script that a project would send.

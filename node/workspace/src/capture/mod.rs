@@ -185,8 +185,13 @@ fn capture_with_cache<'a>(
 ) -> Result<(CapturedWorkspace, WorkspacePlanner<'a>), CaptureError> {
     let mut offered_shares = shared::usable_shares(request.shared_directories);
     let mut warnings = BTreeSet::new();
+    let mut informed_selector = None;
     loop {
         let mut planner = WorkspacePlanner::new(request, offered_shares.clone())?;
+        let is_informed = informed_selector.is_some();
+        if let Some(selector) = informed_selector.take() {
+            planner.selector = selector;
+        }
         planner.add_includes()?;
         let tasks = planner.plan_tasks()?;
         let checks = match planner.shared_checks(&tasks) {
@@ -202,6 +207,10 @@ fn capture_with_cache<'a>(
         };
         let named_files = tasks.iter().flat_map(|it| paths_used_as(it, PathUse::Sent));
         planner.add_unnamed_files(&named_files.collect())?;
+        if planner.has_new_private_link && !is_informed {
+            informed_selector = Some(planner.selector);
+            continue;
+        }
         planner.warnings.append(&mut warnings);
         let common = planner.common.clone();
         let mut workspace = assemble::assemble(&mut planner, &tasks, checks, hashes)?;

@@ -85,6 +85,8 @@ pub(super) struct WorkspacePlanner<'a> {
     pub truncated_file: Option<String>,
     pub programs: InvokedPrograms,
     pub warnings: BTreeSet<String>,
+    /// Whether a link has made its target private, which the plan may have taken for an ordinary file.
+    pub has_new_private_link: bool,
 }
 
 impl<'a> WorkspacePlanner<'a> {
@@ -140,6 +142,7 @@ impl<'a> WorkspacePlanner<'a> {
             truncated_file: None,
             programs: InvokedPrograms::default(),
             warnings: BTreeSet::new(),
+            has_new_private_link: false,
         };
         for directories in [request.shared_directories, request.shared_on_any_node] {
             planner.selector.add_shared_directories(directories);
@@ -205,6 +208,13 @@ impl<'a> WorkspacePlanner<'a> {
                 && self.file_system.directory_kind(&path) == DirectoryKind::Cache;
             if is_cache {
                 self.note_cache(path.clone());
+            }
+            if file.file_type.is_symlink()
+                && let Some(target) = self.file_system.follow(&path)
+            {
+                let is_directory = target.is_directory();
+                self.has_new_private_link |=
+                    self.selector.note_link(&path, &target.path, is_directory);
             }
             children.push((path, file));
         }

@@ -24,6 +24,7 @@ mod on_demand;
 mod path_records;
 mod pattern_locations;
 mod pattern_prefixes;
+mod private_links;
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -57,6 +58,8 @@ pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY, Permi
 use self::path_records::PathRecords;
 pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
+pub use self::private_links::PRIVATE_LINKS_DIRECTORY;
+use self::private_links::PrivateLinks;
 use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
@@ -120,6 +123,7 @@ pub struct FileSelector {
     ignore_rules: IgnoreRules,
     git_rules: GitIgnoreRules,
     link_aliases: LinkAliases,
+    private_links: PrivateLinks,
     on_demand: OnDemandRecords,
     delivered_scripts: PathRecords,
     pattern_prefixes: PatternPrefixes,
@@ -198,6 +202,7 @@ impl FileSelector {
             ignore_rules: IgnoreRules::new(working_directory, excludes)?,
             git_rules: GitIgnoreRules::new(working_directory),
             link_aliases: LinkAliases::new(working_directory),
+            private_links: PrivateLinks::new(working_directory),
             working_directory: working_directory.clone(),
             on_demand: OnDemandRecords::default(),
             delivered_scripts: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
@@ -401,7 +406,8 @@ impl FileSelector {
     }
 
     /// Records where exclusions lead through links, so that they still apply there once `link` has been
-    /// removed or replaced. Also records the [`linked_ignore_files`] among those that have been read.
+    /// removed or replaced. Also records the [`linked_ignore_files`] among those that have been read, and the
+    /// [private links](Self::note_link).
     ///
     /// # Errors
     ///
@@ -412,6 +418,7 @@ impl FileSelector {
         link: &WorkspacePath,
     ) -> std::io::Result<()> {
         self.link_aliases.record(state_directory)?;
+        self.private_links.record(state_directory)?;
         for ignore_file in self.ignore_rules.existing_files() {
             if local_path(&ignore_file).is_symlink() {
                 linked_rules::record(state_directory, &ignore_file)?;
@@ -766,6 +773,76 @@ impl FileSelector {
     ///
     /// If an ignore file is invalid. The same holds for the following methods.
     pub fn withholds_entry(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+        named: Option<&WorkspacePath>,
+    ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        match self.withholds_own_name(path, is_directory, named)? {
+            None => self.withholds_as_target(path, is_directory),
+            reason => Ok(reason),
+        }
+    }
+
+    /// Whether a path, or a directory around it, is the target of a [private link](Self::note_link).
+    pub(crate) fn is_behind_private_link(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Result<bool, IgnorePatternError> {
+        for ancestor in Vec::from_iter(self.own_ancestors(path)) {
+            let is_directory = is_directory || ancestor != *path;
+            if self.withholds_as_target(&ancestor, is_directory)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn withholds_as_target(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        for link in self.private_links.links_to(path) {
+            if let Some(reason) = self.withholds_link(&link, is_directory)? {
+                return Ok(Some(reason));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Has the `target` of a `link` withheld too, if the link is a credential or excluded. Returns whether
+    /// that is new, so that earlier verdicts may be out of date.
+    pub(crate) fn note_link(
+        &mut self,
+        link: &WorkspacePath,
+        target: &WorkspacePath,
+        is_directory: bool,
+    ) -> bool {
+        let is_users_file = target.mount_point().is_some()
+            && !link.starts_with(target)
+            && !self.working_directory.starts_with(target);
+        is_users_file
+            && matches!(self.withholds_link(link, is_directory), Ok(Some(_)))
+            && self.private_links.add(link, target)
+    }
+
+    fn withholds_link(
+        &mut self,
+        link: &WorkspacePath,
+        is_directory: bool,
+    ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        let reason = self.withholds_own_name(link, is_directory, None)?;
+        Ok(reason.filter(|it| {
+            matches!(
+                it,
+                WithheldFileReason::Credential | WithheldFileReason::Excluded
+            )
+        }))
+    }
+
+    fn withholds_own_name(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,

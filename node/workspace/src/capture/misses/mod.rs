@@ -22,8 +22,8 @@ use std::time::SystemTime;
 use rustix::fs::Access;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{
-    AccessKinds, AccessLog, EntryKind, WorkspaceManifest, WorkspacePath, WorkspaceReport,
-    WorkspaceTask, WorkspaceViolation, WriteScope,
+    AccessKinds, AccessLog, WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
+    WorkspaceViolation, WriteScope,
 };
 
 pub use self::extension::AddedFiles;
@@ -137,10 +137,6 @@ pub struct MissChecker {
     named_directories: BTreeSet<WorkspacePath>,
     /// The directories of `PATH`, for whose programs the job's environment is responsible.
     search_path: BTreeSet<WorkspacePath>,
-    /// The symbolic links of the workspace. One that is withheld protects its target.
-    links: Vec<WorkspacePath>,
-    /// Those targets. Resolved when first needed.
-    withheld_targets: Option<BTreeMap<WorkspacePath, WithheldFileReason>>,
 }
 
 impl MissedPath {
@@ -172,13 +168,7 @@ impl MissChecker {
             let items = task.items.iter();
             items.filter(|it| manifest.entry(task, it).is_some_and(|it| it.is_directory()))
         });
-        let links = manifest
-            .entries
-            .iter()
-            .filter(|(_, it)| matches!(it.kind, EntryKind::Symlink(_)));
         Ok(Self {
-            links: links.map(|(path, _)| path.clone()).collect(),
-            withheld_targets: None,
             adjustments,
             submitted_at: None,
             selector: FileSelector::new(&working_directory, home.as_ref(), &manifest.excludes)?,
@@ -435,7 +425,6 @@ impl MissChecker {
             _ if is_credential => Some(WithheldFileReason::Credential),
             reason => reason.unwrap_or(Some(WithheldFileReason::Excluded)),
         };
-        let withheld = withheld.or_else(|| self.withholds_as_target(file_system, location));
         // The names of withheld files are no secret where a workspace lists them anyway.
         let is_harmless =
             need < Addition::Content && is_near && withheld != Some(WithheldFileReason::Trash);
@@ -461,34 +450,6 @@ impl MissChecker {
             true if is_near || self.is_allowed(location) => MissHandling::Automatic,
             true => MissHandling::NeedsConsent,
         }
-    }
-
-    /// Why a location is not sent if a link such as `.env -> prod.conf` leads to it.
-    fn withholds_as_target(
-        &mut self,
-        file_system: &mut LocalFileSystem,
-        location: &WorkspacePath,
-    ) -> Option<WithheldFileReason> {
-        let judge = |link: &WorkspacePath| {
-            let target = file_system
-                .follow(link)
-                .filter(|it| !self.working_directory.starts_with(&it.path))?;
-            let reason = self
-                .selector
-                .withholds_entry(link, target.is_directory(), None)
-                .ok()??;
-            let is_private = matches!(
-                reason,
-                WithheldFileReason::Credential | WithheldFileReason::Excluded
-            );
-            is_private.then_some((target.path, reason))
-        };
-        let targets = self
-            .withheld_targets
-            .get_or_insert_with(|| self.links.iter().filter_map(judge).collect());
-        location
-            .ancestors()
-            .find_map(|it| targets.get(&it).copied())
     }
 
     /// Whether a real location is in the project or a named directory.
