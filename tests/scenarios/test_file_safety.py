@@ -1166,6 +1166,19 @@ class TestUndo:
         machine.succeed(f"swarm run --once {command} rules .swarmignore; swarm undo")
         assert machine.files() == before
 
+    @pytest.mark.parametrize(
+        "first", ["sed -i s/1/3/ a", "rm a-j*", "echo a > .swarmignore"]
+    )
+    @pytest.mark.parametrize("second", ["mv {} old", "gzip"])
+    def test_undoing_a_later_run_is_no_change_by_the_user(self, machine, first, second):
+        machine.write({"a": "1", "a-journal": "2", "old/b": "3"})
+        before = machine.files()
+        machine.succeed(f"swarm run --name first --once '{first}'")
+        machine.succeed(f"swarm run {second} ::: a*")
+
+        machine.succeed("swarm undo && swarm undo first")
+        assert machine.files() == before
+
     def test_pattern_stays_for_a_newer_file_behind_a_link(self, machine):
         machine.write({"../d/other": "", ".swarmignore": "x\n"})
         machine.succeed("ln -s ../d data")

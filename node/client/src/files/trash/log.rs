@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
+use super::neighbors::NeighborStamps;
 use crate::files::apply::interruption_point;
 use crate::files::attributes::FileAttributes;
 use crate::files::frame;
@@ -48,6 +49,8 @@ pub(in crate::files) enum UndoRecord {
         /// For an ignore file, the others in the directories above and below it, with their hashes.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         related_ignore_files: Vec<(WorkspacePath, Hash)>,
+        #[serde(default, skip_serializing_if = "NeighborStamps::is_empty")]
+        neighbors: NeighborStamps,
     },
     /// The file at `path` after the latest append or overwrite was completed.
     Written {

@@ -10,6 +10,7 @@
 
 pub(super) mod budget;
 pub(super) mod log;
+pub(super) mod neighbors;
 pub(super) mod roots;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -30,6 +31,7 @@ use walkdir::WalkDir;
 use self::budget::{Eviction, TrashBudget};
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, LogEntry, RecordedChange, TaskResultId, UndoLog, UndoRecord};
+use self::neighbors::NeighborStamps;
 use self::roots::{
     DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, UNDONE_DIRECTORY, UNSENT_DIRECTORY,
 };
@@ -362,6 +364,7 @@ impl RunTrash {
         };
         self.append(&UndoRecord::Change {
             related_ignore_files,
+            neighbors: NeighborStamps::of(path),
             task,
             path: path.clone(),
             change: Box::new(change),

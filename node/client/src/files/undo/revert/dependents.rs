@@ -12,7 +12,7 @@ use super::index::UndoLogIndex;
 use super::{DeliverySpan, PendingChange, SkipReason, StepResult};
 use crate::files::apply::has_open_companion;
 use crate::files::compound::{
-    database_companions, database_of_journal, has_no_transaction, is_repository, journals_of,
+    database_of_journal, files_of_same_database, has_no_transaction, is_repository,
 };
 use crate::files::trash::log::{RecordState, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
@@ -73,33 +73,34 @@ impl<'a> DependentFileFinder<'a> {
         change: &PendingChange<'_>,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
-        let (path, delivery) = (change.path, change.delivery);
-        match change.change {
-            RecordedChange::Metadata { .. } => Ok(()),
+        let tolerated = match change.change {
+            RecordedChange::Metadata { .. } => return Ok(()),
             RecordedChange::Placed { old: None, .. } | RecordedChange::CreatedDirectory => {
-                self.check_removal(path, delivery, index)
+                RepositoryChange::None
             }
-            _ => self.check(path, delivery, RepositoryChange::Index, index),
-        }
+            _ => RepositoryChange::Index,
+        };
+        self.check(change.path, change, tolerated, index)
     }
 
-    /// Checks that no file which is newer than the `delivery` depends on the one at `path`.
+    /// Checks that no file which is newer than a `change` depends on the one at `path`.
     pub(super) fn check_removal(
         &mut self,
         path: &WorkspacePath,
-        delivery: DeliverySpan,
+        change: &PendingChange<'_>,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
-        self.check(path, delivery, RepositoryChange::None, index)
+        self.check(path, change, RepositoryChange::None, index)
     }
 
     fn check(
         &mut self,
         path: &WorkspacePath,
-        delivery: DeliverySpan,
+        change: &PendingChange<'_>,
         tolerated: RepositoryChange,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
+        let delivery = change.delivery;
         if has_open_companion(path) {
             return Err(SkipReason::OpenForWriting);
         }
@@ -111,13 +112,10 @@ impl<'a> DependentFileFinder<'a> {
                 && has_no_transaction(it);
             !is_idle_journal
                 && self.is_foreign(it, delivery, index, |_, changed| {
-                    changed > delivery.started_at
+                    changed > delivery.started_at && !change.has_unchanged_neighbor(it)
                 })
         };
-        // SQLite may delete one journal when it applies another.
-        let siblings = database_of_journal(path).map(|it| journals_of(&it));
-        let siblings = siblings.into_iter().flatten().filter(|it| it != path);
-        let mut companions = database_companions(path).into_iter().chain(siblings);
+        let mut companions = files_of_same_database(path).into_iter();
         if let Some(companion) = companions.find(is_replaced) {
             return Err(SkipReason::DatabaseChanged(companion));
         }

@@ -172,7 +172,8 @@ impl RunReverter<'_> {
             let is_newer = with_changed_rules.iter().any(|it| path.starts_with(it))
                 || path.ancestors().skip(1).any(has_newer_rules)
                 || parents.any(|it| self.index.created_paths.contains(&it))
-                || self.has_arrived_since(&path, directory, ignore_file, written_at);
+                || (self.has_arrived_since(&path, directory, ignore_file, written_at)
+                    && !change.has_unchanged_neighbor(&path));
             let may_be_or_hide_file =
                 !entry.file_type().is_dir() || entry.path().read_dir().is_err();
             if may_be_or_hide_file && is_newer && path.ancestors().any(is_excluded) {

@@ -140,6 +140,13 @@ struct DeliverySpan {
     end_offset: u64,
 }
 
+impl PendingChange<'_> {
+    /// Whether a file that may depend on the change is as it was just before that.
+    fn has_unchanged_neighbor(&self, path: &WorkspacePath) -> bool {
+        matches!(&self.entry.record, UndoRecord::Change { neighbors, .. } if neighbors.is_unchanged(path))
+    }
+}
+
 impl<'a> RunReverter<'a> {
     pub(super) fn new(
         log: &'a UndoLog,

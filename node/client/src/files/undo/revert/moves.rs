@@ -77,7 +77,7 @@ impl<'a> RunReverter<'a> {
         if let Some((old, new)) = work_tree_of(change.path).zip(work_tree_of(new_path))
             && self
                 .dependents
-                .check_removal(new_path, change.delivery, &self.index)
+                .check_removal(new_path, change, &self.index)
                 .is_err()
         {
             let [former, current] = [&old, &new].map(|it| it.display_from(&self.base));
@@ -227,8 +227,7 @@ impl<'a> RunReverter<'a> {
             if self.blocked_paths.contains(name) {
                 return Err(SkipReason::MovedAndChanged);
             }
-            self.dependents
-                .check_removal(name, change.delivery, &self.index)?;
+            self.dependents.check_removal(name, change, &self.index)?;
             let was_public = matches!(
                 self.index.latest_arrivals.get(name),
                 Some(RecordedChange::Placed {
