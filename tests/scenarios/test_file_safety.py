@@ -4546,6 +4546,14 @@ class TestUnnamedFiles:
         is_sent = "conf/prod (" in self.sent(machine, "ls ::: conf")
         assert is_sent == (link != ".env")
 
+    @pytest.mark.parametrize("step", ["gzip {}", "mv {} old; echo revoked >> old"])
+    def test_converted_credential_is_not_sent_unasked(self, machine, step):
+        machine.write({"a.key": "private", "other": "1"})
+        machine.succeed(f"swarm run '{step}' ::: a.key")
+
+        sent = self.sent(machine, "--once true")
+        assert "other (" in sent and ".gz (" not in sent and "old (" not in sent
+
     def test_option_excludes_a_name_that_starts_like_a_comment(self, machine):
         machine.write({"#pw#": "private", "other": "1"})
 

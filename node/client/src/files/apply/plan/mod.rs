@@ -172,6 +172,10 @@ impl ChangeApplier {
             .flatten()
             .filter(|it| it.change.kind == FileChangeKind::Remove);
         let removed = BTreeSet::from_iter(removals.map(|it| &it.change.path));
+        // What it has written may be that file in another form, as after a move to another mount.
+        let consumes_credential = removed
+            .iter()
+            .any(|it| self.workspace_selector.is_within_credential(it));
         let mut keeper = OnDemandKeeper::new(&mut self.workspace_selector, &trash_root);
         let mut names = BTreeMap::<_, Vec<_>>::new();
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
@@ -194,6 +198,9 @@ impl ChangeApplier {
             match &change.kind {
                 FileChangeKind::Write { .. } | FileChangeKind::Append { .. } => {
                     keeper.before_writing(target, is_executable);
+                    if consumes_credential {
+                        keeper.keep(target);
+                    }
                 }
                 FileChangeKind::Metadata if is_copy => keeper.before_writing(target, is_executable),
                 // An earlier task may have written it.
