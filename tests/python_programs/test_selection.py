@@ -468,3 +468,16 @@ for version in ["1", "2"]:
 
         recovered = "cd swarm-originals-*; cat files/*; cat intermediate-*/*"
         assert workstation.succeed(recovered).stdout == "011"
+
+
+def test_package_is_shipped_without_the_target_of_a_private_link(workstations):
+    files = {
+        "lab/__init__.py": "def same(x): return x",
+        "lab/prod.conf": SECRET,
+        "main.py": "import lab, swarm; list(swarm.map(lab.same, [1]))",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+
+        run = workstation.succeed("ln -s lab/prod.conf .env; python main.py")
+        assert "prod.conf" in run.stderr

@@ -4546,6 +4546,16 @@ class TestUnnamedFiles:
         is_sent = "conf/prod (" in self.sent(machine, "ls ::: conf")
         assert is_sent == (link != ".env")
 
+    def test_job_file_protects_the_target_of_a_private_link(self, machine):
+        job = 'name = "j"\n[task.t]\noutputs = [".env"]\ninputs.c = { dir = "conf" }\n'
+        job += 'command = ["sh", "-c", "echo new > /out/.env"]\n'
+        machine.write({"job.toml": job, "conf/prod": "private", "conf/other": "1"})
+        machine.succeed("mkdir t; ln -s ../conf/prod t/.env; ln -s conf/prod .env")
+
+        assert "conf/prod" not in machine.succeed("swarm plan job.toml").stdout
+        machine.succeed("swarm submit job.toml --get . --force; rm .env")
+        assert "conf/prod (" not in self.sent(machine, "ls ::: conf")
+
     @pytest.mark.parametrize("step", ["gzip {}", "mv {} old; echo revoked >> old"])
     def test_converted_credential_is_not_sent_unasked(self, machine, step):
         machine.write({"a.key": "private", "other": "1"})

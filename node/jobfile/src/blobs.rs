@@ -711,7 +711,10 @@ fn selector_for(base: &Path) -> FileSelector {
     let current = current.filter(|it| base.canonicalize().is_ok_and(|base| base.starts_with(it)));
     let of_current = current.map(|it| FileSelector::in_directory(&it, home.as_deref()));
     let of_project = of_current.filter(|it| it.project().is_some());
-    of_project.unwrap_or_else(|| FileSelector::in_directory(base, home.as_deref()))
+    let mut selector =
+        of_project.unwrap_or_else(|| FileSelector::in_directory(base, home.as_deref()));
+    selector.note_links_of_project();
+    selector
 }
 
 /// Checks that a list item can be passed as a command-line argument or environment variable.

@@ -38,6 +38,9 @@ pub fn withhold_files(
     shell: &UserShell,
 ) -> Vec<(PathBuf, WithheldFileReason)> {
     let mut selector = shell.selector();
+    if source_root.is_some() {
+        selector.note_links_of_project();
+    }
     let real_root = source_root.map(|it| it.canonicalize().unwrap_or_else(|_| it.to_owned()));
     if let Some((as_imported, root)) = source_root.zip(real_root.as_deref())
         && let Some(reason) = withholds_module(&mut selector, root)

@@ -418,6 +418,7 @@ impl FileSelector {
         link: &WorkspacePath,
     ) -> std::io::Result<()> {
         self.link_aliases.record(state_directory)?;
+        self.note_local_link(link);
         self.private_links.record(state_directory)?;
         for ignore_file in self.ignore_rules.existing_files() {
             if local_path(&ignore_file).is_symlink() {
@@ -826,6 +827,27 @@ impl FileSelector {
         is_users_file
             && matches!(self.withholds_link(link, is_directory), Ok(Some(_)))
             && self.private_links.add(link, target)
+    }
+
+    /// Like a job with a workspace, protects the targets of the private links at the top of the project.
+    pub fn note_links_of_project(&mut self) {
+        let listing = self.project().map(|it| local_path(it).read_dir());
+        for entry in listing.into_iter().flatten().flatten().flatten() {
+            if entry.file_type().is_ok_and(|it| it.is_symlink())
+                && let Some(link) = to_workspace_path(entry.path())
+            {
+                self.note_local_link(&link);
+            }
+        }
+    }
+
+    fn note_local_link(&mut self, link: &WorkspacePath) {
+        let local = local_path(link);
+        if local.is_symlink()
+            && let Some(target) = real_path(local)
+        {
+            self.note_link(link, &target, local.is_dir());
+        }
     }
 
     fn withholds_link(
