@@ -407,7 +407,7 @@ impl FileSelector {
 
     /// Records where exclusions lead through links, so that they still apply there once `link` has been
     /// removed or replaced. Also records the [`linked_ignore_files`] among those that have been read, and the
-    /// [private links](Self::note_link).
+    /// links that are withheld by their own names.
     ///
     /// # Errors
     ///
