@@ -172,6 +172,7 @@ impl RunReverter<'_> {
             let is_newer = with_changed_rules.iter().any(|it| path.starts_with(it))
                 || path.ancestors().skip(1).any(has_newer_rules)
                 || parents.any(|it| self.index.created_paths.contains(&it))
+                || self.is_edited_in_place(&path)
                 || (self.has_arrived_since(&path, directory, ignore_file, written_at)
                     && !change.has_unchanged_neighbor(&path));
             let may_be_or_hide_file =
@@ -368,19 +369,10 @@ impl RunReverter<'_> {
         {
             return hash_stamps(&path) == *stamps;
         }
-        let status = FileStatus::from_stat(&stat);
-        if let Some(RecordedChange::Placed {
-            new,
-            content: Some(content),
-            ..
-        }) = self.index.latest_arrivals.get(&path)
-            && status.is_unchanged_since(new)
-            && !File::open(entry.path())
-                .and_then(|it| has_hash(it, content))
-                .unwrap_or(false)
-        {
+        if self.is_edited_in_place(&path) {
             return false;
         }
+        let status = FileStatus::from_stat(&stat);
         let times = self
             .index
             .logged_times
@@ -392,6 +384,25 @@ impl RunReverter<'_> {
         };
         times.is_some_and(|it| it.contains(&status.modified) && !is_found_later(it))
             || path.file_name().is_some_and(is_reserved_name)
+    }
+
+    /// Whether a file that the run has written has other content now, but still its size and time.
+    fn is_edited_in_place(&self, path: &WorkspacePath) -> bool {
+        let Some(RecordedChange::Placed {
+            new,
+            content: Some(content),
+            ..
+        }) = self.index.latest_arrivals.get(path)
+        else {
+            return false;
+        };
+        let local = as_std_path(path);
+        let has_same_stamp = rustix::fs::lstat(local)
+            .is_ok_and(|it| FileStatus::from_stat(&it).is_unchanged_since(new));
+        has_same_stamp
+            && !File::open(local)
+                .and_then(|it| has_hash(it, content))
+                .unwrap_or(false)
     }
 
     /// Whether a file may have been written or put into `directory` since `time`, alone or with a directory.
