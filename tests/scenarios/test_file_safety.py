@@ -4546,6 +4546,61 @@ class TestUnnamedFiles:
         is_sent = "conf/prod (" in self.sent(machine, "ls ::: conf")
         assert is_sent == (link != ".env")
 
+    @pytest.mark.parametrize("directory, word", [(".", "app"), ("other", "../app")])
+    def test_target_of_a_removed_private_link_is_withheld_from_other_directories(
+        self, machine, directory, word
+    ):
+        machine.write({"app/prod": "private", "app/public": "1", "other/a": ""})
+        machine.succeed("cd app; ln -s prod .env; swarm run --once 'rm .e*'")
+
+        sent = self.sent(machine, f"--once ls {word}", directory)
+        assert "app/public (" in sent and "app/prod (" not in sent
+
+    def test_target_of_a_removed_private_link_is_withheld_after_a_rename(self, machine):
+        machine.write({"app/c/prod": "private", "app/c/public": "1"})
+        machine.succeed("cd app; ln -s c/prod .env; swarm run --once 'rm .e*'")
+        machine.succeed("mv app renamed")
+
+        sent = self.sent(machine, "ls ::: c", "renamed")
+        assert "c/public (" in sent and "c/prod (" not in sent
+
+    def test_pattern_applies_where_a_removed_link_has_led(self, machine):
+        machine.write({"../store/a.pw": "private", "../store/public": "1"})
+        machine.write({".swarmignore": "*.pw\n", "step": "find . -type l -delete"})
+        machine.succeed("ln -s ../store data; swarm run --once 'sh < step'")
+
+        sent = self.sent(machine, "--once ls ../store")
+        assert "store/public (" in sent and "a.pw (" not in sent
+
+    @pytest.mark.full
+    def test_private_link_withholds_nothing_in_another_project(self, machine):
+        machine.write({".swarmignore": "data\n", "../other/data/a": "1"})
+        machine.succeed("ln -s ../other/data data; swarm run --once true")
+
+        assert "data/a (" in self.sent(machine, "--once true", "../other")
+
+    def test_conflict_copy_of_a_private_links_target_is_withheld(self, machine):
+        machine.write({"conf/prod": "old", "conf/public": "1"})
+        machine.succeed("ln -s conf/prod .env; swarm run --once 'echo > c*/pr*'")
+        machine.run("echo private >> .env; swarm undo --force")
+        assert "private" in machine.read("conf/prod.swarm-conflict-undone")
+
+        sent = self.sent(machine, "ls ::: conf")
+        assert "conf/public (" in sent and "undone (" not in sent
+
+    @pytest.mark.parametrize(
+        "link, text", [(".env", "current/prod"), ("app/.env", "../current/prod")]
+    )
+    def test_undo_keeps_the_target_of_a_newer_private_link_withheld(
+        self, machine, link, text
+    ):
+        machine.write({"v1/public": "1", "app/a": ""})
+        machine.succeed("swarm run --once ln -s v1 current")
+        machine.succeed(f"ln -s {text} {link}; echo private > {link}; swarm undo")
+
+        sent = self.sent(machine, "ls ::: v1")
+        assert "v1/public (" in sent and "v1/prod (" not in sent
+
     def test_job_file_protects_the_target_of_a_private_link(self, machine):
         job = 'name = "j"\n[task.t]\noutputs = [".env"]\ninputs.c = { dir = "conf" }\n'
         job += 'command = ["sh", "-c", "echo new > /out/.env"]\n'

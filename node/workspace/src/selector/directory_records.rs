@@ -59,11 +59,7 @@ impl DirectoryRecords {
 
     /// The versions that have been recorded for a directory.
     pub(super) fn versions_in(&mut self, directory: &WorkspacePath) -> Vec<Vec<u8>> {
-        let records = self.records.get_or_insert_with(|| {
-            let listings = own_state_directories().flat_map(|it| fs::read_dir(it.join(self.name)));
-            let records = listings.flatten().flatten();
-            records.map(|it| (it.file_name(), it.path())).collect()
-        });
+        let records = self.list();
         if records.is_empty() {
             return Vec::new();
         }
@@ -77,6 +73,19 @@ impl DirectoryRecords {
         versions.sort();
         versions.dedup();
         versions
+    }
+
+    /// The versions that have been recorded for any directory.
+    pub(super) fn all_versions(&mut self) -> impl Iterator<Item = Vec<u8>> {
+        self.list().iter().flat_map(|(_, path)| fs::read(path))
+    }
+
+    fn list(&mut self) -> &[(OsString, PathBuf)] {
+        self.records.get_or_insert_with(|| {
+            let listings = own_state_directories().flat_map(|it| fs::read_dir(it.join(self.name)));
+            let records = listings.flatten().flatten();
+            records.map(|it| (it.file_name(), it.path())).collect()
+        })
     }
 }
 

@@ -75,6 +75,16 @@ impl LinkAliases {
         self.unrecorded.insert(link);
     }
 
+    /// Notes a link that is about to be changed, if patterns apply behind it because it is at the top level.
+    pub(super) fn note_change(&mut self, link: &WorkspacePath) {
+        if link.parent().as_ref() == Some(&self.working_directory) && local_path(link).is_symlink()
+        {
+            let mut links = self.list_top_level();
+            links.retain(|(it, _)| it == link);
+            self.unrecorded.extend(links);
+        }
+    }
+
     /// Records the links to the working directory, and those that have been [noted](Self::note_match).
     pub(super) fn record(&mut self, state_directory: &Path) -> io::Result<()> {
         for (link, target) in std::mem::take(&mut self.unrecorded) {

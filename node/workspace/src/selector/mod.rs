@@ -26,6 +26,7 @@ mod pattern_locations;
 mod pattern_prefixes;
 mod private_links;
 
+use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs::File;
@@ -60,6 +61,7 @@ pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
 pub use self::private_links::PRIVATE_LINKS_DIRECTORY;
 use self::private_links::PrivateLinks;
+use crate::capture::{LISTED_ENTRIES_MAX, WORKING_DIRECTORY_ENTRIES_MAX};
 use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
@@ -417,6 +419,7 @@ impl FileSelector {
         state_directory: &Path,
         link: &WorkspacePath,
     ) -> std::io::Result<()> {
+        self.link_aliases.note_change(link);
         self.link_aliases.record(state_directory)?;
         self.note_local_link(link);
         self.private_links.record(state_directory)?;
@@ -805,7 +808,11 @@ impl FileSelector {
         path: &WorkspacePath,
         is_directory: bool,
     ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
-        for link in self.private_links.links_to(path) {
+        let mut links = self.private_links.links_to(path);
+        if let Some(origin) = origin_of_content(path) {
+            links.extend(self.private_links.links_to(&origin));
+        }
+        for link in links {
             if let Some(reason) = self.withholds_link(&link, is_directory)? {
                 return Ok(Some(reason));
             }
@@ -837,6 +844,31 @@ impl FileSelector {
                 && let Some(link) = to_workspace_path(entry.path())
             {
                 self.note_local_link(&link);
+            }
+        }
+    }
+
+    /// Like [`Self::note_links_of_project`], for all links that a job would list. For a change to a link
+    /// that no job precedes, since a newer private one may lead through it.
+    pub fn note_links_below(&mut self, directory: &WorkspacePath) {
+        let mut pending = VecDeque::from([directory.clone()]);
+        let mut entry_count = 0;
+        while let Some(directory) = pending.pop_front()
+            && entry_count < WORKING_DIRECTORY_ENTRIES_MAX + LISTED_ENTRIES_MAX
+        {
+            let listing = local_path(&directory).read_dir();
+            for entry in listing.into_iter().flatten().flatten() {
+                entry_count += 1;
+                let name = entry.file_name();
+                let is_skipped =
+                    is_version_control_name(name.as_bytes()) || is_reserved_name(name.as_bytes());
+                match (entry.file_type(), to_workspace_path(entry.path())) {
+                    (Ok(kind), Some(path)) if kind.is_symlink() => self.note_local_link(&path),
+                    (Ok(kind), Some(path)) if kind.is_dir() && !is_skipped => {
+                        pending.push_back(path);
+                    }
+                    _ => {}
+                }
             }
         }
     }

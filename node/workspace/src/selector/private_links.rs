@@ -1,6 +1,7 @@
 //! Remembers the symbolic links that are withheld by their own names, such as `.env -> prod.conf`.
 //!
-//! Invariant: the target stays withheld for as long as that name would be, even if the link is gone.
+//! Invariant: the target stays withheld for as long as that name would be, even if the link is gone,
+//! and wherever the job that has found it was started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,6 +10,7 @@ use std::path::Path;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::directory_records::DirectoryRecords;
+use super::link_aliases::through;
 
 /// The subdirectory of the state directory that has the links which the jobs of each working directory have found.
 pub const PRIVATE_LINKS_DIRECTORY: &str = "private-links";
@@ -19,7 +21,8 @@ pub(super) struct PrivateLinks {
     working_directory: WorkspacePath,
     /// Read when first needed.
     by_target: Option<LinksByTarget>,
-    /// The next record: the paths of each new link and its target, each followed by a NUL.
+    /// The paths of each new link and its target, each followed by a NUL. A record has the working
+    /// directory before them, in the same way.
     unrecorded: Vec<u8>,
 }
 
@@ -49,7 +52,11 @@ impl PrivateLinks {
     }
 
     pub(super) fn record(&mut self, state_directory: &Path) -> io::Result<()> {
-        let record = std::mem::take(&mut self.unrecorded);
+        if self.unrecorded.is_empty() {
+            return Ok(());
+        }
+        let links = std::mem::take(&mut self.unrecorded);
+        let record = [self.working_directory.as_bytes(), b"\0", &links].concat();
         let records = DirectoryRecords::new(PRIVATE_LINKS_DIRECTORY);
         records.add(state_directory, &self.working_directory, &record)
     }
@@ -57,15 +64,53 @@ impl PrivateLinks {
     fn by_target(&mut self) -> &mut LinksByTarget {
         self.by_target.get_or_insert_with(|| {
             let mut records = DirectoryRecords::new(PRIVATE_LINKS_DIRECTORY);
-            let directories = self.working_directory.ancestors();
-            let mut by_target = LinksByTarget::new();
-            for record in directories.flat_map(|it| records.versions_in(&it)) {
-                let mut paths = record.split(|byte| *byte == 0).map(WorkspacePath::new);
-                while let (Some(Ok(link)), Some(Ok(target))) = (paths.next(), paths.next()) {
-                    by_target.entry(target).or_default().insert(link);
+            let mut links = Vec::new();
+            for directory in self.working_directory.ancestors() {
+                for record in records.versions_in(&directory) {
+                    links.extend(parse_record(&record, Some(&directory)));
                 }
+            }
+            let all_links = records
+                .all_versions()
+                .flat_map(|it| parse_record(&it, None));
+            links.extend(all_links.filter(|it| is_in_reach(it, &self.working_directory)));
+
+            let mut by_target = LinksByTarget::new();
+            for (link, target) in links {
+                by_target.entry(target).or_default().insert(link);
             }
             by_target
         })
     }
+}
+
+/// The links of a record, each with its target. If its working directory has been renamed to `directory`,
+/// they have moved along.
+fn parse_record(
+    record: &[u8],
+    directory: Option<&WorkspacePath>,
+) -> Vec<(WorkspacePath, WorkspacePath)> {
+    let mut paths = record.split(|byte| *byte == 0).map(WorkspacePath::new);
+    let Some(Ok(former)) = paths.next() else {
+        return Vec::new();
+    };
+    let renaming = directory.map(|it| (it.clone(), former));
+    let mut next_path = || {
+        let path = paths.next()?.ok()?;
+        let moved = renaming.as_ref().and_then(|it| through(&path, it));
+        Some(moved.unwrap_or(path))
+    };
+    std::iter::from_fn(|| Some((next_path()?, next_path()?))).collect()
+}
+
+/// Whether a job in `working_directory` could come upon a link together with its target: in its project, or
+/// in a directory that it names. The link of one project does not withhold the files of its neighbor.
+fn is_in_reach(
+    (link, target): &(WorkspacePath, WorkspacePath),
+    working_directory: &WorkspacePath,
+) -> bool {
+    let has_both = |directory: &WorkspacePath| target.starts_with(directory);
+    let common_directory = link.ancestors().find(has_both);
+    link.starts_with(working_directory)
+        || common_directory.is_some_and(|it| !working_directory.starts_with(&it))
 }

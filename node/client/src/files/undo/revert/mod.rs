@@ -306,6 +306,9 @@ impl<'a> RunReverter<'a> {
 
     fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
         let mut selector = FileSelector::for_ignore_files(&self.run_directory);
+        if changes.iter().any(|it| as_std_path(it.path).is_symlink()) {
+            selector.note_links_below(&self.run_directory);
+        }
         let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root());
         for PendingChange {
             path,
