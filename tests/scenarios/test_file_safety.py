@@ -4572,6 +4572,16 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--once ls ../store")
         assert "store/public (" in sent and "a.pw (" not in sent
 
+    def test_undo_keeps_a_pattern_for_a_link_to_a_newer_file(self, machine):
+        machine.write({"c/real": "old", ".swarmignore": "x\n", "line": "*.local"})
+        machine.succeed(
+            "ln -s c/real a.local; swarm run --once 'cat l* >> .swarmignore'"
+        )
+
+        assert_failed(
+            machine.run("echo private >> a.local; swarm undo"), "may be newer"
+        )
+
     @pytest.mark.full
     def test_private_link_withholds_nothing_in_another_project(self, machine):
         machine.write({".swarmignore": "data\n", "../other/data/a": "1"})
@@ -4600,6 +4610,18 @@ class TestUnnamedFiles:
 
         sent = self.sent(machine, "ls ::: v1")
         assert "v1/public (" in sent and "v1/prod (" not in sent
+
+    @pytest.mark.parametrize("pattern", ["../data/pw", "~/data/p*"])
+    @pytest.mark.parametrize("is_newer", [True, False])
+    def test_undo_keeps_a_pattern_for_a_newer_file_outside_its_directory(
+        self, machine, pattern, is_newer
+    ):
+        machine.write({"../data/public": "1", ".swarmignore": "x\n", "line": pattern})
+        machine.succeed("swarm run --once 'cat line >> .swarmignore'")
+        machine.write({"../data/pw": "private"} if is_newer else {})
+
+        assert (machine.run("swarm undo").exit_code != 0) == is_newer
+        assert (pattern in machine.read(".swarmignore")) == is_newer
 
     def test_job_file_protects_the_target_of_a_private_link(self, machine):
         job = 'name = "j"\n[task.t]\noutputs = [".env"]\ninputs.c = { dir = "conf" }\n'

@@ -551,7 +551,9 @@ fn source_of_bytecode(path: &WorkspacePath) -> Option<WorkspacePath> {
 }
 
 /// The lines of a directory's ignore file, if it has one.
-fn read_lines(directory: &WorkspacePath) -> Result<Option<Vec<String>>, IgnorePatternError> {
+pub(super) fn read_lines(
+    directory: &WorkspacePath,
+) -> Result<Option<Vec<String>>, IgnorePatternError> {
     let path = local_path(directory).join(IGNORE_FILE_NAME);
     // A link that leads nowhere is an error, since it was meant to exclude something.
     let is_unreachable = has_unreachable_ignore_file(directory);

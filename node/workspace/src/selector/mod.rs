@@ -965,6 +965,15 @@ impl FileSelector {
             .excluding_directories(path, is_directory, None)
     }
 
+    /// The files and directories outside `directory` to which the patterns of its ignore file lead, through
+    /// links, `~` or `..`. Empty if that file is invalid.
+    pub fn outside_pattern_roots(directory: &WorkspacePath) -> BTreeSet<WorkspacePath> {
+        let lines = ignore_rules::read_lines(directory).ok().flatten();
+        let mut roots = pattern_locations::roots_of(&lines.unwrap_or_default(), directory);
+        roots.retain(|it| it.mount_point().is_some() && !it.starts_with(directory));
+        roots
+    }
+
     /// Whether a pattern matches a path, or a directory around it that does not contain the working
     /// directory. The path need not exist.
     pub fn is_excluded(
@@ -1429,7 +1438,7 @@ pub(crate) fn is_hidden(path: &WorkspacePath) -> bool {
 }
 
 /// Where a path leads.
-fn real_path(path: &Path) -> Option<WorkspacePath> {
+pub fn real_path(path: &Path) -> Option<WorkspacePath> {
     to_workspace_path(path.canonicalize().ok()?)
 }
 

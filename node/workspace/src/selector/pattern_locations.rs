@@ -140,6 +140,22 @@ impl PatternLocator {
     }
 }
 
+/// Where the part of each pattern before its first wildcard leads, if that exists and git would not match it.
+pub(super) fn roots_of(lines: &[String], anchor: &WorkspacePath) -> BTreeSet<WorkspacePath> {
+    let mut roots = BTreeSet::new();
+    for pattern in lines.iter().filter(|it| !it.starts_with(['#', '!'])) {
+        for reading in readings(pattern) {
+            let names = reading.trim_end_matches('/').split('/');
+            let literal = Vec::from_iter(names.take_while(|it| !it.contains(['*', '?', '['])));
+            let literal = literal.join("/");
+            let resolved = resolve_prefixes(&literal, pattern.contains('\\'), anchor);
+            let whole = resolved.into_iter().find(|(prefix, _)| *prefix == literal);
+            roots.extend(whole.map(|(_, location)| location));
+        }
+    }
+    roots
+}
+
 /// The paths that a pattern may be meant as. Only an absolute one starts with a slash.
 fn readings(pattern: &str) -> Vec<String> {
     let mut spellings = expand_braces(&normalize(pattern.trim_end()));

@@ -112,7 +112,10 @@ impl<'a> DependentFileFinder<'a> {
                 && has_no_transaction(it);
             !is_idle_journal
                 && self.is_foreign(it, delivery, index, |_, changed| {
-                    changed > delivery.started_at && !change.has_unchanged_neighbor(it)
+                    changed > delivery.started_at
+                        && !change
+                            .neighbors()
+                            .is_some_and(|neighbors| neighbors.is_unchanged(it))
                 })
         };
         let mut companions = files_of_same_database(path).into_iter();

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{
     ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, identities_behind, is_ignore_file,
-    is_reserved_name,
+    is_reserved_name, real_path,
 };
 use walkdir::{DirEntry, WalkDir};
 
@@ -146,39 +146,49 @@ impl RunReverter<'_> {
                     .is_ok_and(|it| FileStatus::from_stat(&it).modified > change.delivered_at)
         };
         let with_changed_rules = self.directories_with_changed_rules(change);
-        let mut selector = FileSelector::without_project();
-        // Patterns apply behind links too.
-        let entries = WalkDir::new(as_std_path(directory)).follow_links(true);
+        let mut inside_selector = FileSelector::without_project();
+        let mut outside_selector = FileSelector::for_ignore_files(directory);
         let may_rely_on_rules = |entry: &DirEntry| {
             entry.path() != as_std_path(ignore_file)
                 && !self.is_known(entry, ignore_file, written_at)
         };
-        for entry in entries
-            .into_iter()
-            .filter_entry(may_rely_on_rules)
-            .flatten()
-        {
-            let path = to_workspace_path(entry.path())?;
-            let is_excluded = |it: WorkspacePath| {
-                let anchors =
-                    selector.excluding_directories(&it, it != path || entry.file_type().is_dir());
-                // An invalid ignore file hides what the others say.
-                anchors.map_or(true, |anchors| anchors.contains(directory))
+        let outside_roots = FileSelector::outside_pattern_roots(directory);
+        for root in [directory].into_iter().chain(&outside_roots) {
+            let (selector, top) = match root == directory {
+                true => (&mut inside_selector, directory.clone()),
+                false => (&mut outside_selector, root.parent().unwrap_or(root.clone())),
             };
-            let mut parents = path
-                .ancestors()
-                .skip(1)
-                .take_while(|it| it.starts_with(directory));
-            let is_newer = with_changed_rules.iter().any(|it| path.starts_with(it))
-                || path.ancestors().skip(1).any(has_newer_rules)
-                || parents.any(|it| self.index.created_paths.contains(&it))
-                || self.is_edited_in_place(&path)
-                || (self.has_arrived_since(&path, directory, ignore_file, written_at)
-                    && !change.has_unchanged_neighbor(&path));
-            let may_be_or_hide_file =
-                !entry.file_type().is_dir() || entry.path().read_dir().is_err();
-            if may_be_or_hide_file && is_newer && path.ancestors().any(is_excluded) {
-                return Err(SkipReason::ExcludesNewerFile);
+            // Patterns apply behind links too.
+            let entries = WalkDir::new(as_std_path(root)).follow_links(true);
+            for entry in entries
+                .into_iter()
+                .filter_entry(may_rely_on_rules)
+                .flatten()
+            {
+                let path = to_workspace_path(entry.path())?;
+                let is_excluded = |it: WorkspacePath| {
+                    let is_directory = it != path || entry.file_type().is_dir();
+                    let anchors = selector.excluding_directories(&it, is_directory);
+                    // An invalid ignore file hides what the others say.
+                    anchors.map_or(true, |anchors| anchors.contains(directory))
+                };
+                let mut parents = path
+                    .ancestors()
+                    .skip(1)
+                    .take_while(|it| it.starts_with(&top));
+                let is_newer = with_changed_rules.iter().any(|it| path.starts_with(it))
+                    || path.ancestors().skip(1).any(has_newer_rules)
+                    || parents.any(|it| self.index.created_paths.contains(&it))
+                    || (entry.path_is_symlink() && change.has_newer_target(&path, written_at))
+                    || (self.has_arrived_since(&path, &top, ignore_file, written_at)
+                        && !change
+                            .neighbors()
+                            .is_some_and(|it| it.has_same_content(&path)));
+                let may_be_or_hide_file =
+                    !entry.file_type().is_dir() || entry.path().read_dir().is_err();
+                if may_be_or_hide_file && is_newer && path.ancestors().any(is_excluded) {
+                    return Err(SkipReason::ExcludesNewerFile);
+                }
             }
         }
         Ok(())
@@ -369,10 +379,19 @@ impl RunReverter<'_> {
         {
             return hash_stamps(&path) == *stamps;
         }
-        if self.is_edited_in_place(&path) {
+        let status = FileStatus::from_stat(&stat);
+        if let Some(RecordedChange::Placed {
+            new,
+            content: Some(content),
+            ..
+        }) = self.index.latest_arrivals.get(&path)
+            && status.is_unchanged_since(new)
+            && !File::open(entry.path())
+                .and_then(|it| has_hash(it, content))
+                .unwrap_or(false)
+        {
             return false;
         }
-        let status = FileStatus::from_stat(&stat);
         let times = self
             .index
             .logged_times
@@ -384,25 +403,6 @@ impl RunReverter<'_> {
         };
         times.is_some_and(|it| it.contains(&status.modified) && !is_found_later(it))
             || path.file_name().is_some_and(is_reserved_name)
-    }
-
-    /// Whether a file that the run has written has other content now, but still its size and time.
-    fn is_edited_in_place(&self, path: &WorkspacePath) -> bool {
-        let Some(RecordedChange::Placed {
-            new,
-            content: Some(content),
-            ..
-        }) = self.index.latest_arrivals.get(path)
-        else {
-            return false;
-        };
-        let local = as_std_path(path);
-        let has_same_stamp = rustix::fs::lstat(local)
-            .is_ok_and(|it| FileStatus::from_stat(&it).is_unchanged_since(new));
-        has_same_stamp
-            && !File::open(local)
-                .and_then(|it| has_hash(it, content))
-                .unwrap_or(false)
     }
 
     /// Whether a file may have been written or put into `directory` since `time`, alone or with a directory.
@@ -436,6 +436,16 @@ impl RunReverter<'_> {
 }
 
 impl PendingChange<'_> {
+    /// Whether the file behind a `link` may have been written since `time`. A pattern for the link withholds it.
+    fn has_newer_target(&self, link: &WorkspacePath, time: FileTime) -> bool {
+        real_path(as_std_path(link)).is_some_and(|target| {
+            change_time(&target).is_ok_and(|it| it >= time)
+                && !self
+                    .neighbors()
+                    .is_some_and(|it| it.has_same_content(&target))
+        })
+    }
+
     /// Whether a change to an ignore file can be reversed ahead of its turn, during that of `current_task`.
     fn edits_rules(&self, current_task: TaskResultId) -> bool {
         match self.change {

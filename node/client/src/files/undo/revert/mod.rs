@@ -47,6 +47,7 @@ use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
 };
+use crate::files::trash::neighbors::NeighborStamps;
 use crate::files::trash::roots::{MOVING_DIRECTORY, UNDONE_DIRECTORY};
 use crate::files::trash::{KeepError, RunTrash, TrashPurpose, hash_stamps, spare_copy_path};
 use crate::files::tree::{
@@ -141,9 +142,12 @@ struct DeliverySpan {
 }
 
 impl PendingChange<'_> {
-    /// Whether a file that may depend on the change is as it was just before that.
-    fn has_unchanged_neighbor(&self, path: &WorkspacePath) -> bool {
-        matches!(&self.entry.record, UndoRecord::Change { neighbors, .. } if neighbors.is_unchanged(path))
+    /// The files that may depend on the change, as they were just before that.
+    const fn neighbors(&self) -> Option<&NeighborStamps> {
+        match &self.entry.record {
+            UndoRecord::Change { neighbors, .. } => Some(neighbors),
+            _ => None,
+        }
     }
 }
 
