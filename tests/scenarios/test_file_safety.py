@@ -332,6 +332,31 @@ class TestUndo:
         run = assert_succeeded(machine.start(line, mounts=SMALL_DISK))
         assert run.stdout == f"{5 << 20}\n"
 
+    @pytest.mark.parametrize(
+        "words, removal",
+        [
+            ("'gzip < {} > out' ::: d/a", "rm d/a"),
+            ("tar cf out ::: d", "rm -r d"),
+            ("--once 'cat d/a >> log'", "swarm run rm ::: d/a"),
+        ],
+    )
+    def test_result_stays_if_its_input_is_gone(self, machine, words, removal):
+        machine.write({"d/a": "original\n", "log": ""})
+        machine.succeed(f"swarm run --name first {words}; {removal}")
+        before = machine.succeed("cat * 2> /dev/null | cksum").stdout
+
+        assert_failed(machine.run("swarm undo first"), "all that is left of `d")
+        assert machine.succeed("cat * 2> /dev/null | cksum").stdout == before
+        machine.succeed("swarm undo --force first")
+        assert machine.files() == {"log": ""}
+
+    @pytest.mark.full
+    def test_result_goes_although_its_script_is_gone(self, machine):
+        machine.write({"a": "1", "step.sh": "cp $1 out"})
+        machine.succeed("swarm run sh step.sh ::: a; rm step.sh; swarm undo")
+
+        assert machine.files() == {"a": "1"}
+
     @pytest.mark.full
     def test_failed_undo_does_not_renew_a_run(self, machine):
         line = """

@@ -868,7 +868,8 @@ pub(super) fn split_extension(name: &[u8]) -> Option<(&[u8], &[u8])> {
     (dot > 0).then(|| (&name[..dot], &name[dot + 1..]))
 }
 
-pub(super) fn is_script(path: &WorkspacePath) -> bool {
+/// Whether a file has the extension of a script.
+pub fn is_script(path: &WorkspacePath) -> bool {
     path.file_name()
         .is_some_and(|it| has_extension(it, SCRIPT_EXTENSIONS))
 }

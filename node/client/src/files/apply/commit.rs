@@ -84,6 +84,9 @@ pub(super) struct TaskPlan {
     /// A file that the task has removed in a shared directory, where there is no trash.
     #[serde(default)]
     pub(super) removed_shared_file: Option<WorkspacePath>,
+    /// The named files and directories from which the task has made its files, and that stay.
+    #[serde(default)]
+    pub(super) inputs: Vec<WorkspacePath>,
     pub(super) claims: Vec<(WorkspacePath, PathClaim)>,
     pub(super) problems: Vec<ApplyProblem>,
 }
@@ -175,6 +178,7 @@ impl TaskPlan {
             link_sources: Vec::new(),
             content_hashes: BTreeMap::new(),
             removed_shared_file: None,
+            inputs: Vec::new(),
             claims: Vec::new(),
             problems: Vec::new(),
         }
@@ -402,6 +406,13 @@ impl ChangeApplier {
         if let Some(path) = &plan.removed_shared_file {
             // The node is not trusted with paths, but an undo changes nothing at this one.
             self.log(context, path, RecordedChange::RemovedShared)?;
+        }
+        if !plan.inputs.is_empty() && !plan.content_hashes.is_empty() {
+            let logged = self
+                .trash
+                .lock()
+                .log_inputs(context.id, plan.inputs.clone());
+            logged.map_err(ApplyError::UndoLog)?;
         }
         self.remove_outdated_companions(context, plan)?;
         self.remove_files(context, &plan.removals)?;

@@ -9,7 +9,7 @@ use swarm_protocol::workspace::{
     AccessKinds, EntryKind, FileChangeKind, FileContent, FileTime, UnsentMetadata, WorkspaceEntry,
     WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
 };
-use swarm_workspace::capture::is_downloaded_file;
+use swarm_workspace::capture::{is_downloaded_file, is_script};
 
 use super::ChangeApplier;
 use super::overwrite::has_own_attributes;
@@ -22,6 +22,8 @@ use crate::files::tree::{LocalFileKind, as_std_path};
 const RECHECK_FACTOR: u32 = 20;
 /// Maximum number of edited files that get a warning of their own.
 const WARNINGS_MAX: usize = 10;
+/// Maximum number of inputs per task whose absence keeps an undo from removing its files.
+const LOGGED_INPUTS_MAX: usize = 256;
 /// Extensions of the archives that record owners.
 const ARCHIVE_EXTENSIONS: [&[u8]; 5] = [b"cpio", b"tar", b"tbz2", b"tgz", b"txz"];
 
@@ -228,6 +230,45 @@ impl ChangeApplier {
                 return;
             }
         }
+    }
+
+    /// The items and other named files that a task has used and not changed, apart from its scripts and
+    /// temporary files. Once the user has deleted one, the task's files may be all that is left of it.
+    pub(super) fn remaining_inputs(
+        &self,
+        task: &WorkspaceTask,
+        report: &WorkspaceReport,
+    ) -> Vec<WorkspacePath> {
+        let is_read = |path: &&WorkspacePath| {
+            let log = report.accesses.as_ref();
+            log.is_none_or(|it| it.kinds(path).contains(AccessKinds::READ))
+        };
+        let is_data = |path: &&WorkspacePath| {
+            let entry = self.manifest.entry(task, path);
+            entry.is_some_and(|it| it.mode & 0o111 == 0) && !is_script(path)
+        };
+        let is_directory_item = |path: &&WorkspacePath| {
+            let entry = self.manifest.entry(task, path);
+            entry.is_some_and(WorkspaceEntry::is_directory)
+        };
+        let directories = task.items.iter().filter(is_directory_item);
+        let items = task.items.iter().filter(is_read);
+        let named = (task.entries.keys().chain(&task.shared_inputs))
+            .chain(&self.manifest.named_inputs)
+            .filter(is_read)
+            .filter(is_data);
+        let is_temporary = |path: &WorkspacePath| {
+            !path.starts_with(&self.manifest.working_directory)
+                && path.ancestors().any(|it| it.is_temporary_directory())
+        };
+        let changes = &report.changes;
+        let inputs = directories.chain(items).chain(named).filter(|path| {
+            self.layout.is_in_place()
+                && changes.binary_search_by(|it| it.path.cmp(path)).is_err()
+                && !is_temporary(path)
+                && as_std_path(path).exists()
+        });
+        Vec::from_iter(BTreeSet::from_iter(inputs.take(LOGGED_INPUTS_MAX).cloned()))
     }
 
     fn edit_of(

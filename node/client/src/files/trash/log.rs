@@ -57,6 +57,11 @@ pub(in crate::files) enum UndoRecord {
         path: WorkspacePath,
         status: FileStatus,
     },
+    /// Files and directories from which a task has made its files, and that it has left in place.
+    Inputs {
+        task: TaskResultId,
+        paths: Vec<WorkspacePath>,
+    },
     /// The time of the last record of a batch. Later jobs and undos advance the log's own time.
     BatchEnd(FileTime),
 }

@@ -378,6 +378,15 @@ impl RunTrash {
             .map_or(Ok(()), |log| log.withdraw_last_change(task))
     }
 
+    /// Logs what a task's files were made from.
+    pub(super) fn log_inputs(
+        &mut self,
+        task: TaskResultId,
+        paths: Vec<WorkspacePath>,
+    ) -> io::Result<()> {
+        self.append(&UndoRecord::Inputs { task, paths })
+    }
+
     /// Logs the state in which an append or an overwrite has left a file.
     pub(super) fn log_written(
         &mut self,

@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::IGNORE_FILE_NAME;
 
-use crate::files::trash::log::{LogEntry, OriginalFate, RecordedChange, UndoRecord};
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind};
+use crate::files::trash::log::{LogEntry, OriginalFate, RecordedChange, TaskResultId, UndoRecord};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// Tells a file from one with the same inode number on another file system.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -45,6 +45,8 @@ pub(super) struct UndoLogIndex<'a> {
     deliveries: HashMap<&'a WorkspacePath, (usize, usize)>,
     /// The inodes of the directories whose entries the run has changed.
     pub(super) directory_inodes: HashMap<&'a WorkspacePath, u64>,
+    /// What each task has made its files from.
+    inputs: HashMap<TaskResultId, &'a [WorkspacePath]>,
     /// The ignore files around the changed paths that are symbolic or hard links.
     pub(super) linked_ignore_files: Vec<WorkspacePath>,
 }
@@ -77,6 +79,9 @@ impl<'a> UndoLogIndex<'a> {
                     .entry(path)
                     .or_default()
                     .push(status.modified),
+                UndoRecord::Inputs { task, paths } => {
+                    index.inputs.insert(*task, paths);
+                }
                 UndoRecord::BatchEnd(_) => {}
                 UndoRecord::Change { path, change, .. } => {
                     index.devices.insert(path, tree.device_around(path));
@@ -111,6 +116,18 @@ impl<'a> UndoLogIndex<'a> {
             .filter(|it| tree.status(it).ok().flatten().is_some_and(is_link))
             .collect();
         index
+    }
+
+    /// For each task, an input that something other than this run has removed.
+    pub(super) fn missing_inputs(&self) -> HashMap<TaskResultId, &'a WorkspacePath> {
+        let is_missing = |path: &&WorkspacePath| {
+            let is_gone = as_std_path(path).symlink_metadata().is_err();
+            is_gone && !self.devices.contains_key(path)
+        };
+        let find_missing = |(task, paths): (&TaskResultId, &&'a [WorkspacePath])| {
+            Some((*task, paths.iter().find(is_missing)?))
+        };
+        self.inputs.iter().filter_map(find_missing).collect()
     }
 
     /// The identity of a file that the run has found or left at `path`.

@@ -78,6 +78,8 @@ pub(super) struct RunReverter<'a> {
     incomplete_delivery: Option<DeliverySpan>,
     /// The log offsets of the changes that may have copied another task's missing original.
     possible_last_copies: HashSet<u64>,
+    /// The tasks whose files stay because an input of theirs is gone, unless the undo is forced.
+    missing_inputs: HashMap<TaskResultId, &'a WorkspacePath>,
     /// A temporary link in the trash for each file that a task has moved, by task, former path and inode.
     moved_files: HashMap<(TaskResultId, WorkspacePath, FileIdentity), WorkspacePath>,
     /// The paths to which the task has moved the file behind each of those links.
@@ -189,6 +191,7 @@ impl<'a> RunReverter<'a> {
             incomplete_tasks: HashMap::new(),
             incomplete_delivery: None,
             possible_last_copies: HashSet::new(),
+            missing_inputs: HashMap::new(),
             moved_files: HashMap::new(),
             new_names: HashMap::new(),
             excluded_copies: BTreeMap::new(),
@@ -220,6 +223,9 @@ impl<'a> RunReverter<'a> {
         }
         for delivery in changes.chunk_by(|a, b| a.delivery == b.delivery) {
             self.find_possible_last_copies(delivery);
+        }
+        if !is_forced {
+            self.missing_inputs = self.index.missing_inputs();
         }
         if !self.is_dry_run() {
             if let Err(error) = self.remove_unlinked_names() {
@@ -599,6 +605,13 @@ impl<'a> RunReverter<'a> {
                 && (precedes_loss || self.possible_last_copies.contains(&change.entry.offset))
             {
                 return Err(SkipReason::MayBeLastCopy);
+            }
+            if let Some(input) = self.missing_inputs.get(&change.task)
+                && change.change.writes_content()
+                && !must_go
+                && current.len > 0
+            {
+                return Err(SkipReason::InputIsGone((*input).clone()));
             }
             for directory in self.directories_with_rules_in(change.path) {
                 self.check_ignore_file_is_unneeded(change, &current, &directory)?;
@@ -1363,7 +1376,7 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
                 }
                 batch_start = changes.len();
             }
-            UndoRecord::Directory { .. } => {}
+            UndoRecord::Directory { .. } | UndoRecord::Inputs { .. } => {}
         }
     }
     // An unfinished move ends by replacing its link to an ignore file by a copy. That takes the link's

@@ -22,6 +22,8 @@ pub(super) enum SkipReason {
     TakenByLaterJob(String),
     /// It may have been made from a file that is no longer there.
     MayBeLastCopy,
+    /// Its task has made it from this file, which the user has since moved or deleted.
+    InputIsGone(WorkspacePath),
     NotEmpty,
     OpenForWriting,
     /// The original has been copied back, and another program's bytes may lie in its midst.
@@ -182,6 +184,12 @@ impl<'a> RunReverter<'a> {
             }
             SkipReason::MayBeLastCopy => {
                 format!("kept `{path}`, which may be all that is left of another file{original}")
+            }
+            SkipReason::InputIsGone(input) => {
+                let input = input.display_from(&self.base);
+                format!(
+                    "kept `{path}`, which may be all that is left of `{input}`; `--force` moves it to the trash{original}"
+                )
             }
             SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
             SkipReason::OpenForWriting => {
