@@ -332,6 +332,17 @@ class TestUndo:
         run = assert_succeeded(machine.start(line, mounts=SMALL_DISK))
         assert run.stdout == f"{5 << 20}\n"
 
+    @pytest.mark.full
+    def test_run_that_keeps_nothing_evicts_nothing_from_a_full_disk(self, machine):
+        line = """
+            set -e; cd d; head -c 5M /dev/zero > a; swarm run --name first rm ::: a
+            head -c 92M /dev/zero > other; swarm run touch ::: b; rm other
+            swarm undo first; wc -c < a
+        """
+
+        run = assert_succeeded(machine.start(line, mounts=SMALL_DISK))
+        assert run.stdout == f"{5 << 20}\n"
+
     @pytest.mark.parametrize(
         "words, removal",
         [

@@ -273,7 +273,12 @@ impl TrashBudget {
     }
 
     fn exceeds_limit(&self, space: &DiskSpace) -> bool {
-        self.own_bytes + self.others_bytes > space.trash_limit()
+        // A run that keeps nothing deletes no originals merely because something else has filled the disk.
+        let limit = match self.own_bytes {
+            0 => space.trash_share(),
+            _ => space.trash_limit(),
+        };
+        self.own_bytes + self.others_bytes > limit
     }
 
     fn evict_excess(&mut self) {

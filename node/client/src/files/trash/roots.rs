@@ -428,7 +428,12 @@ impl DiskSpace {
 
     pub(super) fn trash_limit_after_freeing(&self, bytes: u64) -> u64 {
         let available = self.available.saturating_add(bytes);
-        available.min(self.total / FILE_SYSTEM_SHARE_DIVISOR)
+        available.min(self.trash_share())
+    }
+
+    /// How much the trash may hold however much is free.
+    pub(super) const fn trash_share(&self) -> u64 {
+        self.total / FILE_SYSTEM_SHARE_DIVISOR
     }
 }
 

@@ -2225,18 +2225,19 @@ fn run_that_is_being_undone_is_not_evicted() {
     let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
         return swarm_test_support::skip_unsupported(NO_MOUNTS);
     };
-    let mut run = run.placeholder("a", "1");
+    let mut run = run.placeholder("a", "1").placeholder("b", "2");
     run.apply(&[&run.result(0).remove("a")]);
     let log = File::open(roots::list_runs(&run.trash())[0].path.join(LOG_NAME)).unwrap();
+    run.number += 1;
+    run.apply(&[&run.result(0).remove("b")]);
     log.lock().unwrap();
     fill_disk(&run, 0);
-    run.number += 1;
 
     run.open();
-    assert_eq!(run.trashed_files(), ["a=1"]);
+    assert_eq!(run.trashed_files(), ["a=1", "b=2"]);
     log.unlock().unwrap();
     run.open();
-    assert!(run.trashed_files().is_empty());
+    assert_eq!(run.trashed_files(), ["b=2"]);
 }
 
 #[test]
