@@ -4608,6 +4608,20 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--once ls ../store")
         assert "store/public (" in sent and "a.pw (" not in sent
 
+    @pytest.mark.parametrize("target", [".notes", ".d"])
+    def test_glob_of_a_job_file_follows_no_link_of_a_task_to_a_hidden_file(
+        self, machine, target
+    ):
+        job = (
+            'name = "j"\n[task.t]\ncommand = ["ls"]\ninputs.d = { glob = "**/*.txt" }\n'
+        )
+        machine.write({".notes": "private", ".d/b.txt": "private", "a.txt": "1"})
+        machine.write({"job.toml": job, "step": f"ln -s {target} link.txt"})
+        machine.succeed("swarm run --once 'sh < step'")
+
+        run = machine.succeed("swarm plan job.toml")
+        assert "a.txt" in run.stdout and "link.txt" not in run.stdout
+
     def test_undo_keeps_a_pattern_for_a_link_to_a_newer_file(self, machine):
         machine.write({"c/real": "old", ".swarmignore": "x\n", "line": "*.local"})
         machine.succeed(
@@ -4617,6 +4631,14 @@ class TestUnnamedFiles:
         assert_failed(
             machine.run("echo private >> a.local; swarm undo"), "may be newer"
         )
+
+    def test_file_of_a_task_outside_the_project_has_no_sidecars(self, machine):
+        machine.write({f"../gis/{it}": "1" for it in ("a.shp", "a.dbf", "b.dbf")})
+        machine.write({"step": "echo > $(dirname $1)/b.shp"})
+        machine.succeed("swarm run 'sh -s {} < step' ::: ../gis/a.shp")
+
+        sent = self.sent(machine, "wc ::: ../gis/*.shp")
+        assert "a.dbf (" in sent and "b.dbf (" not in sent
 
     @pytest.mark.full
     def test_private_link_withholds_nothing_in_another_project(self, machine):
@@ -4646,6 +4668,17 @@ class TestUnnamedFiles:
 
         sent = self.sent(machine, "ls ::: v1")
         assert "v1/public (" in sent and "v1/prod (" not in sent
+
+    @pytest.mark.parametrize("target", ["d/.notes", "d", "d/.cache"])
+    @pytest.mark.parametrize("words", ["echo ::: hello", "--once echo hello"])
+    def test_link_of_a_task_names_no_hidden_file(self, machine, words, target):
+        machine.write({"d/.notes": "private", "d/.cache/.notes": "private"})
+        machine.write({"step": f"ln -s {target} hello"})
+        machine.succeed("swarm run --once 'sh < step'")
+
+        assert ".notes (" not in self.sent(machine, words)
+        run = machine.succeed("swarm run grep -rh priv ::: hello")
+        assert run.stdout.startswith("private")
 
     @pytest.mark.parametrize("pattern", ["../data/pw", "~/data/p*"])
     @pytest.mark.parametrize("is_newer", [True, False])

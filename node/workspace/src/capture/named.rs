@@ -191,7 +191,10 @@ impl WorkspacePlanner<'_> {
         if resolved.is_directory() && resolved.path.mount_point().is_none() {
             return Err(CaptureError::SystemDirectory(resolved.path));
         }
-        if resolved.is_directory() && !self.is_protected(&resolved.path) {
+        if resolved.is_directory()
+            && !self.is_protected(&resolved.path)
+            && !self.is_named_by_task(&resolved)
+        {
             self.add_tree(&resolved, uses)?;
         }
         let paths = resolved.link.iter().chain([&resolved.path]);
@@ -275,7 +278,8 @@ impl WorkspacePlanner<'_> {
             }
             false => resolved.is_file() && path.mount_point().is_none(),
         };
-        if is_named && role == WordRole::Argument {
+        let is_named_by_task = self.is_named_by_task(resolved);
+        if is_named && role == WordRole::Argument && !is_named_by_task {
             self.named_paths.insert(path.clone());
         }
         let is_misplaced = resolved.is_file() && path.mount_point().as_ref() == Some(path);
@@ -293,6 +297,12 @@ impl WorkspacePlanner<'_> {
         }
         if role == WordRole::OutputDirectory {
             self.parent_directories.insert(path.clone());
+            return Ok(());
+        }
+        if is_named_by_task {
+            // It is listed, so that a task which needs it asks for it.
+            let directory = path.ancestors().nth(usize::from(!resolved.is_directory()));
+            self.parent_directories.extend(directory);
             return Ok(());
         }
         if resolved.is_directory() {
@@ -618,7 +628,12 @@ impl WorkspacePlanner<'_> {
             let is_near = target.link.is_none()
                 || self.selector.is_in_project(&target.path)
                 || target.path.parent() == named_target.parent();
+            // A task can give its file the name of any other's companion.
+            let is_chosen_by_name = !self.selector.is_in_project(path)
+                && self.selector.is_delivered_file(path)
+                && !self.selector.is_delivered_file(&sidecar);
             let is_sent = is_near
+                && !is_chosen_by_name
                 && !self.is_chosen_by_task(&target)
                 && !self.needs_own_name(&target)?
                 && !self.is_withheld_sidecar(&sidecar, path)?
@@ -725,6 +740,18 @@ impl WorkspacePlanner<'_> {
             .any(|(link, _)| self.selector.is_delivered_link(link))
             && (self.selector.is_sent_on_demand(&target.path, false)
                 || self.selector.is_in_on_demand_directory(&target.path))
+    }
+
+    /// Whether a task's link has decided that a path means a hidden or git-ignored entry of the project, or
+    /// a directory that may have some. The user has then not named those.
+    fn is_named_by_task(&mut self, resolved: &ResolvedPath) -> bool {
+        let links = self.file_system.links_of(resolved);
+        links.iter().any(|(link, target)| {
+            let is_whole_directory = resolved.is_directory() && *target == resolved.path;
+            self.selector.is_in_project(target)
+                && self.selector.is_delivered_link(link)
+                && (is_whole_directory || self.selector.is_on_demand_outside(target, link))
+        })
     }
 
     /// Returns the matches relative to `base`, and lists the directories that bash reads for them.
