@@ -138,6 +138,39 @@ def dump(_):
         assert (SECRET in workstation.succeed("python main.py").stdout) == is_shipped
 
 
+@pytest.mark.parametrize(
+    "setup, is_shipped",
+    [
+        ("swarm run --once touch lab/__init__.py", False),
+        ("swarm submit job.toml --get .", False),
+        ("swarm run --once 'sh < install'", False),
+        ("touch lab/__init__.py; swarm run --once 'echo >> lab/__init__.py'", True),
+    ],
+)
+@pytest.mark.variants_in_full
+def test_ignored_file_is_not_shipped_for_a_package_that_a_task_has_made(
+    workstations, setup, is_shipped
+):
+    record = r"lab/m.py,,\nlab/local.yml,,\n"
+    files = {
+        ".gitignore": "local.yml\n",
+        "lab/local.yml": SECRET,
+        "lab/m.py": "def f(x):\n    return x\n",
+        "main.py": "import lab.m, swarm\nprint(*swarm.map(lab.m.f, [1]))\n",
+        "job.toml": 'name = "j"\n[task.lab]\ncommand = ["touch", "__init__.py"]\n',
+        "install": "mkdir lab-1.dist-info; cd lab-1.dist-info; echo Name: lab > METADATA\n"
+        f"echo Version: 1 >> METADATA; echo lab > top_level.txt; printf '{record}' > RECORD",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed(setup)
+
+        run = workstation.succeed("python main.py")
+        assert ("local.yml` is not shipped" in run.stderr) != is_shipped
+        run = workstation.succeed("swarm run --dry-run --once ls lab")
+        assert ("local.yml (" in run.stdout + run.stderr) == is_shipped
+
+
 @pytest.mark.full
 def test_excluded_module_is_imported_only_if_it_is_included(workstations):
     main = """import sys, private, swarm

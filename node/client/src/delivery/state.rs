@@ -17,7 +17,7 @@ use swarm_workspace::selector::{
     DELIVERED_LINKS_DIRECTORY, DELIVERED_SCRIPTS_DIRECTORY, FORMER_PATTERNS_DIRECTORY,
     FORMER_SHARES_DIRECTORY, LINK_ALIASES_DIRECTORY, LINKED_IGNORE_FILES_DIRECTORY,
     ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY, PATTERN_LOCATIONS_DIRECTORY,
-    PRIVATE_LINKS_DIRECTORY,
+    PRIVATE_LINKS_DIRECTORY, UNSHIPPED_DIRECTORY,
 };
 use swarm_workspace::state::{
     create_state_directory, fallback_state_directory, own_state_directories,
@@ -141,6 +141,7 @@ impl LocalRunState {
             LINKED_IGNORE_FILES_DIRECTORY,
             PATTERN_LOCATIONS_DIRECTORY,
             PRIVATE_LINKS_DIRECTORY,
+            UNSHIPPED_DIRECTORY,
         ] {
             remove_surplus_records(&self.directory.join(name), PROTECTIVE_RECORDS_MAX);
         }

@@ -326,8 +326,12 @@ impl DownloadTarget {
             .take(2)
             .find_map(|it| environment_marked_by(&it))
             .or_else(|| environment_extended_by(path));
-        let is_software =
-            environment.is_some() || is_executable || has_shell_extension(as_std_path(path));
+        let is_software = environment.is_some()
+            || directory_claimed_by(path)
+                .or(package_marked_by(path))
+                .is_some()
+            || is_executable
+            || has_shell_extension(as_std_path(path));
         // The user may make such a file executable, or import it.
         let may_be_code = as_std_path(path).extension().is_none_or(|it| it == "py");
         let new_directory = path.ancestors().skip(1).take_while(is_new).last();
@@ -349,6 +353,7 @@ impl DownloadTarget {
         let state_directory = create_state_directory()?;
         let mut keeper = OnDemandKeeper::with_state_directory(&mut selector, &state_directory);
         keeper.before_change(path);
+        keeper.before_creating(path);
         keeper.before_writing(path, is_executable || may_be_code);
         if let Some(environment) = &environment {
             keeper.before_defining_environment(environment);

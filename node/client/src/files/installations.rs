@@ -92,6 +92,20 @@ pub(super) fn is_installation(directory: &WorkspacePath) -> bool {
         || InstallationPrefix::at(local).is_some()
 }
 
+/// Whether a local directory is a package or an installation, or has packages that were installed into it.
+pub(super) fn has_packages(directory: &WorkspacePath) -> bool {
+    let entries = as_std_path(directory).read_dir().into_iter().flatten();
+    let mut children = entries
+        .flatten()
+        .filter_map(|it| directory.join(it.file_name().as_encoded_bytes()).ok());
+    is_installation(directory)
+        || children.any(|it| {
+            package_marked_by(&it)
+                .or(directory_claimed_by(&it))
+                .is_some()
+        })
+}
+
 /// The directory that is a package of Python or R, with all of its data files, if `path` exists.
 pub(super) fn package_marked_by(path: &WorkspacePath) -> Option<WorkspacePath> {
     path.parent()

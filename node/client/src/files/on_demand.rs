@@ -20,7 +20,9 @@ use swarm_workspace::selector::{
 };
 use walkdir::WalkDir;
 
-use super::installations::environment_marked_by;
+use super::installations::{
+    directory_claimed_by, environment_marked_by, has_packages, package_marked_by,
+};
 use super::tree::{as_std_path, to_workspace_path};
 
 /// Maximum number of moved files per result whose inodes are recorded too. Each costs a file and a sync.
@@ -47,6 +49,8 @@ pub(super) struct OnDemandKeeper<'a> {
     public_aliases: HashMap<WorkspacePath, WorkspacePath>,
     /// Where each link that has been noted leads.
     link_targets: HashMap<WorkspacePath, WorkspacePath>,
+    /// The directories that are about to become packages.
+    new_packages: HashSet<WorkspacePath>,
     error: Option<io::Error>,
 }
 
@@ -72,6 +76,7 @@ impl<'a> OnDemandKeeper<'a> {
             outside_selector: None,
             public_aliases: HashMap::new(),
             link_targets: HashMap::new(),
+            new_packages: HashSet::new(),
             error: None,
         }
     }
@@ -372,6 +377,43 @@ impl<'a> OnDemandKeeper<'a> {
         // The record of any marker says so, even if no such file exists.
         if let Ok(marker) = root.join(ENVIRONMENT_MARKERS[0].as_bytes()) {
             self.record(&marker);
+        }
+    }
+
+    /// Keeps the private files out of a package that exists only once there is something at `path`.
+    pub(super) fn before_creating(&mut self, path: &WorkspacePath) {
+        let Some(directory) = package_marked_by(path).or_else(|| directory_claimed_by(path)) else {
+            return;
+        };
+        if as_std_path(path).exists()
+            || has_directory_marker(&directory)
+            || !self.new_packages.insert(directory.clone())
+        {
+            return;
+        }
+        let mut entries = WalkDir::new(as_std_path(&directory))
+            .min_depth(1)
+            .into_iter();
+        while let Some(entry) = entries.next() {
+            let Ok(entry) = entry else { continue };
+            let Ok(entry_path) = to_workspace_path(entry.path()) else {
+                continue;
+            };
+            let is_directory = entry.file_type().is_dir();
+            // The user ships it already.
+            let is_software = is_directory && has_packages(&entry_path);
+            let is_private =
+                !is_software && self.selector.is_private_entry(&entry_path, is_directory);
+            if is_private
+                && let Err(error) = self
+                    .selector
+                    .keep_unshipped(self.state_directory, &entry_path)
+            {
+                self.error = Some(error);
+            }
+            if is_directory && (is_private || is_software) {
+                entries.skip_current_dir();
+            }
         }
     }
 

@@ -81,11 +81,29 @@ pub fn withhold_files(
             }
             None => withholds_planted_link(&mut selector, destination, source),
         };
-        let reason = reason.and_then(|it| unless_harmless(&mut selector, source, it));
+        let reason = reason
+            .and_then(|it| unless_harmless(&mut selector, source, it))
+            .or_else(|| withholds_packaged_by_task(&mut selector, source));
         withheld.extend(reason.map(|reason| (source.clone(), reason)));
         reason.is_none()
     });
     withheld
+}
+
+/// Why a file that is no module is not shipped, if only a task has made it a part of its package.
+fn withholds_packaged_by_task(
+    selector: &mut FileSelector,
+    source: &Path,
+) -> Option<WithheldFileReason> {
+    let path = WorkspacePath::new(source.as_os_str().as_bytes()).ok()?;
+    // A hidden directory may have the user's environments.
+    let is_installed = || {
+        let mut directories = source.ancestors();
+        directories.any(|it| !is_system_path(it) && InstallationPrefix::at(it).is_some())
+    };
+    let is_withheld =
+        selector.is_kept_unshipped(&path) && !is_importable_file(source) && !is_installed();
+    is_withheld.then_some(WithheldFileReason::PackagedByTask)
 }
 
 /// The paths below a package's `root` by which the client may have reached the file that it ships as `destination`.

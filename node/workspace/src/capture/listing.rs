@@ -245,6 +245,8 @@ impl WorkspacePlanner<'_> {
                     && !is_named()
                     && !self.working_directory.starts_with(&path)
                     && self.selector.is_hidden_or_git_ignored(&path, is_directory))
+                // An imported package counts as a named directory.
+                || self.selector.is_kept_unshipped(&path)
                 || self.is_withheld(&path, is_directory)?;
             // The other links in a directory such as `build` lead to ordinary sources.
             let has_private_name = is_hidden(&path)

@@ -109,6 +109,8 @@ const VERSION_FILE_NAMES: [&str; 6] = [
 ];
 /// The subdirectory of the state directory that has the paths of the scripts and `.gitignore` files which tasks have written.
 pub const DELIVERED_SCRIPTS_DIRECTORY: &str = "scripts";
+/// The subdirectory of the state directory that has the private files around which tasks have made packages.
+pub const UNSHIPPED_DIRECTORY: &str = "unshipped";
 /// The subdirectory of the state directory that has the paths of the directories which nodes have shared.
 pub const FORMER_SHARES_DIRECTORY: &str = "shares";
 /// The subdirectory of the state directory that has the versions of git's pattern files which tasks have changed.
@@ -128,6 +130,7 @@ pub struct FileSelector {
     private_links: PrivateLinks,
     on_demand: OnDemandRecords,
     delivered_scripts: PathRecords,
+    unshipped: PathRecords,
     pattern_prefixes: PatternPrefixes,
     /// No delivery checks the links that tasks create in these.
     shared_directories: Vec<WorkspacePath>,
@@ -151,6 +154,8 @@ pub enum WithheldFileReason {
     LinkLeavesProject,
     /// A link in a package, or a task's link in a named directory, leads out of that to a file that is sent only on demand.
     LinkToIgnoredFile,
+    /// It is hidden or git-ignored, and in a package only because of a task's `__init__.py` or metadata.
+    PackagedByTask,
     /// A link that any task can have created in a shared directory leads to it.
     BehindSharedLink,
     /// Another user's link in a directory such as `/tmp` leads to it.
@@ -208,6 +213,7 @@ impl FileSelector {
             working_directory: working_directory.clone(),
             on_demand: OnDemandRecords::default(),
             delivered_scripts: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
+            unshipped: PathRecords::new(UNSHIPPED_DIRECTORY),
             pattern_prefixes: PatternPrefixes::new(),
             entry_links: Vec::new(),
             home: home.cloned(),
@@ -372,6 +378,25 @@ impl FileSelector {
         self.on_demand.add(state_directory, path)
     }
 
+    /// Keeps a hidden or git-ignored entry out of the package that a task is about to make of its directory.
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn keep_unshipped(
+        &mut self,
+        state_directory: &Path,
+        path: &WorkspacePath,
+    ) -> std::io::Result<()> {
+        self.unshipped.add(state_directory, path)
+    }
+
+    /// Whether a path, or a directory around it, has been [kept out of packages](Self::keep_unshipped).
+    pub fn is_kept_unshipped(&mut self, path: &WorkspacePath) -> bool {
+        let ancestors = Vec::from_iter(self.own_ancestors(path));
+        ancestors.iter().any(|it| self.unshipped.contains(it))
+    }
+
     /// Like [`Self::keep_on_demand`], for every name that a file has or gets. Those that are not
     /// among the permitted `names` are [withheld](WithheldFileReason::PrivateAlias).
     ///
@@ -499,6 +524,7 @@ impl FileSelector {
     /// If one of them cannot be synced.
     pub fn sync_records(&mut self) -> std::io::Result<()> {
         self.delivered_scripts.sync()?;
+        self.unshipped.sync()?;
         self.on_demand.sync()
     }
 
@@ -1215,6 +1241,9 @@ impl fmt::Display for WithheldFileReason {
             Self::HiddenInHome => "is a hidden file of the home directory",
             Self::LinkLeavesProject => "is a link that leaves the project",
             Self::LinkToIgnoredFile => "is a hidden or git-ignored file behind a link",
+            Self::PackagedByTask => {
+                "is hidden or git-ignored, and a task has made it part of a package"
+            }
             Self::BehindSharedLink => "is outside the shared directory",
             Self::BehindForeignLink => "another user has chosen",
             Self::BehindDivertedLink => "is not where it led when a task created it",

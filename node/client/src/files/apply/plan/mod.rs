@@ -195,6 +195,9 @@ impl ChangeApplier {
             if let Some(environment) = environment.filter(|_| !keeps_content) {
                 keeper.before_defining_environment(&environment);
             }
+            if !keeps_content {
+                keeper.before_creating(target);
+            }
             let is_executable = change.mode & 0o111 != 0;
             match &change.kind {
                 FileChangeKind::Write { .. } | FileChangeKind::Append { .. } => {
