@@ -502,8 +502,8 @@ impl FileSelector {
         files.any(|it| local_path(&it).exists() && self.is_delivered_file(&it))
     }
 
-    /// Whether a task may have chosen the paths that a script names. A shell runs any text, so in the
-    /// project that also holds for the files of which no delivery [is recorded](Self::note_delivered_file).
+    /// Whether a task may have chosen the paths that a script names. A shell runs any text, so
+    /// that also holds for the files of which no delivery [is recorded](Self::note_delivered_file).
     pub fn may_be_delivered_script(&mut self, script: &WorkspacePath) -> bool {
         let local = local_path(script);
         let is_recordable =
@@ -512,8 +512,11 @@ impl FileSelector {
         let has_other_name = local.metadata().is_ok_and(|it| it.nlink() > 1);
         // A conflict copy has a task's content, whose record names the original.
         let is_in_conflict_copy = script.ancestors().any(|it| original_of_copy(&it).is_some());
+        // It may be in the project of an earlier run.
+        let is_never_recorded = !is_recordable && local.extension().is_some();
         self.is_delivered_file(script)
             || is_in_conflict_copy
+            || is_never_recorded
             || ((!is_recordable || has_other_name) && self.is_in_project(script))
     }
 
