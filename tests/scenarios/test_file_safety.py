@@ -4632,6 +4632,12 @@ class TestUnnamedFiles:
             machine.run("echo private >> a.local; swarm undo"), "may be newer"
         )
 
+    def test_conflict_copy_stays_behind_with_an_omitted_file(self, machine):
+        machine.write({"d/a": "1", "d/a.swarm-conflict-undone": "private", "d/b": "1"})
+
+        sent = self.sent(machine, "--without d/a --once ls d")
+        assert "d/b (" in sent and "undone (" not in sent
+
     def test_file_of_a_task_outside_the_project_has_no_sidecars(self, machine):
         machine.write({f"../gis/{it}": "1" for it in ("a.shp", "a.dbf", "b.dbf")})
         machine.write({"step": "echo > $(dirname $1)/b.shp"})

@@ -470,7 +470,7 @@ pub(super) fn is_credential_parent(path: &WorkspacePath) -> bool {
 }
 
 /// The path whose conflict has left a copy at `path`. The copy is as private as that.
-pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
+pub fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
     path.parent()?.join(original_name(path.file_name()?)?).ok()
 }
 

@@ -46,11 +46,9 @@ pub use self::git_rules::PATTERN_FILES as GIT_PATTERN_FILES;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, JOURNAL_SUFFIXES,
     ORIGINAL_SUFFIX, RECOVERY_DIRECTORY_PREFIX, RECOVERY_PATTERNS, database_of_journal,
-    is_credential, is_deleted_file_name, is_journal_of, origin_of_content,
+    is_credential, is_deleted_file_name, is_journal_of, origin_of_content, original_of_copy,
 };
-use self::ignore_rules::{
-    IgnoreRules, PatternSense, database_of_sidecar, is_credential_parent, original_of_copy,
-};
+use self::ignore_rules::{IgnoreRules, PatternSense, database_of_sidecar, is_credential_parent};
 pub use self::link_aliases::LINK_ALIASES_DIRECTORY;
 use self::link_aliases::LinkAliases;
 pub use self::linked_rules::{LINKED_IGNORE_FILES_DIRECTORY, linked_ignore_files};

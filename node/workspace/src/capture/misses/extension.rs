@@ -27,7 +27,7 @@ use crate::capture::stamps::HashCache;
 use crate::capture::{
     CaptureError, CaptureProgress, CaptureRequest, CapturedBlob, CapturedWorkspace,
 };
-use crate::selector::is_temporary_directory;
+use crate::selector::{is_temporary_directory, original_of_copy};
 
 const COMPLETE: EntryKind = EntryKind::Directory(DirectoryListing::Complete);
 const PARTIAL: EntryKind = EntryKind::Directory(DirectoryListing::Partial);
@@ -456,7 +456,13 @@ fn omit(
             .next()
             .is_some_and(|it| it.starts_with(path))
     };
-    let omitted = BTreeSet::from_iter(without.iter().filter(|it| !holds_named_path(it)).cloned());
+    let is_copy = |path: &&WorkspacePath| {
+        let mut originals = path.ancestors().filter_map(|it| original_of_copy(&it));
+        originals.any(|it| without.contains(&it))
+    };
+    let copies = manifest.entries.keys().filter(is_copy);
+    let paths = without.iter().chain(copies);
+    let omitted = BTreeSet::from_iter(paths.filter(|it| !holds_named_path(it)).cloned());
     let of_tasks = tasks.iter_mut().map(|task| &mut task.entries);
     for entries in of_tasks.chain([&mut manifest.entries]) {
         entries.retain(|path, _| !is_within(path, &omitted));
