@@ -4632,6 +4632,14 @@ class TestUnnamedFiles:
             machine.run("echo private >> a.local; swarm undo"), "may be newer"
         )
 
+    @pytest.mark.parametrize("line", ["../private", ".env"])
+    def test_name_with_a_newline_licenses_no_list_of_other_files(self, machine, line):
+        step = f'f=$(printf \'x\\n{line}\'); mkdir -p "$(dirname "$f")"; echo > "$f"'
+        machine.write({"../private": "1", ".env": "1", "old\nname": "1", "step": step})
+
+        assert_failed(machine.run("swarm run --once 'sh < step'"), "has a newline")
+        machine.succeed("swarm run gzip ::: old*")
+
     def test_conflict_copy_stays_behind_with_an_omitted_file(self, machine):
         machine.write({"d/a": "1", "d/a.swarm-conflict-undone": "private", "d/b": "1"})
 

@@ -12,6 +12,8 @@ pub(super) mod spellings;
 mod symlinks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -473,10 +475,25 @@ impl ResultPolicy<'_> {
     /// Among the words of a wildcard, `::::` makes the next file a list of items. In a list such as that
     /// of `find`, the lines of a name become items of their own.
     fn introduces_separator(&self, path: &WorkspacePath) -> bool {
-        let has_newline = |path: &WorkspacePath| path.as_bytes().contains(&b'\n');
-        let mut known = self.task.entries.keys().chain(self.manifest.entries.keys());
-        path.file_name().is_some_and(|it| it.starts_with(b":::"))
-            || (has_newline(path) && !known.any(has_newline))
+        fn later_lines(path: &WorkspacePath) -> impl Iterator<Item = &[u8]> {
+            path.as_bytes().split(|byte| *byte == b'\n').skip(1)
+        }
+
+        if path.file_name().is_some_and(|it| it.starts_with(b":::")) {
+            return true;
+        }
+        if later_lines(path).next().is_none() {
+            return false;
+        }
+        // Results may be named after the user's own such files, as long as that leads to no other.
+        let known = self.task.entries.keys().chain(self.manifest.entries.keys());
+        let known_lines = BTreeSet::from_iter(known.flat_map(later_lines));
+        let names_other_file = |line: &[u8]| {
+            let directory = as_std_path(&self.manifest.working_directory);
+            let exists = directory.join(OsStr::from_bytes(line)).exists();
+            !known_lines.contains(line) && (exists || line.starts_with(b".."))
+        };
+        known_lines.is_empty() || later_lines(path).any(names_other_file)
     }
 
     /// Whether a change puts any bytes at its target.
