@@ -1816,6 +1816,24 @@ class TestSharedFiles:
 
         assert ("`nproc` prints 1" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "code, is_reported",
+        [
+            ("tar --newer=./a -cf out d", True),
+            ("tar -N ./a -cf out d", True),
+            ("tar --newer-mtime=./a -cf out d", False),
+            ("tar -cfNotes.tar d", False),
+            ("f=find; $f d -newermc a", True),
+            ("f=find; $f d -printf %A@", True),
+            ("f=find; $f d -newermt 2020-01-01 -name '%c*' -printf %T@", False),
+        ],
+    )
+    def test_use_of_unsent_times_is_reported(self, machine, code, is_reported):
+        machine.write({"a": "1", "d/b": "1", "step": script(code)})
+        run = machine.succeed("swarm run --with find --once ./step")
+
+        assert ("access, change or creation time" in run.stderr) == is_reported
+
 
 class TestNetwork:
     CONNECT = "(: < /dev/tcp/127.0.0.1/9) 2>/dev/null || echo fallback"

@@ -56,6 +56,9 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
     if is_one_of(&["tar"]) && !call.has_argument(|it| it.starts_with(b"--owner")) {
         used.insert(UnsentMetadata::OWNER);
     }
+    if is_one_of(&["tar"]) && call.has_argument(asks_tar_for_changes) {
+        used.insert(UnsentMetadata::TIMES);
+    }
     // It may ask about the mount point instead, which can be outside the workspace.
     used.set(UnsentMetadata::FREE_SPACE, is_one_of(&["df"]));
     used.set(
@@ -98,6 +101,19 @@ fn asks_tar_for_holes(word: &[u8]) -> bool {
         || (short_options.contains(&b'S') && short_options.iter().all(u8::is_ascii_alphabetic))
 }
 
+/// Unlike `--newer-mtime`, these options select files by their change times too.
+fn asks_tar_for_changes(word: &[u8]) -> bool {
+    let option = word.split(|byte| *byte == b'=').next().unwrap_or_default();
+    let short_options = word.strip_prefix(b"-").unwrap_or_default();
+    let mut letters = short_options
+        .iter()
+        .take_while(|it| it.is_ascii_alphabetic() && !b"CfTX".contains(it));
+    matches!(
+        option,
+        b"--after-date" | b"--listed-incremental" | b"--newer"
+    ) || letters.any(|it| b"Ng".contains(it))
+}
+
 fn asks_du_for_lengths(word: &[u8]) -> bool {
     let short_options = word.strip_prefix(b"-").filter(|it| !it.starts_with(b"-"));
     word == b"--apparent-size"
@@ -107,27 +123,42 @@ fn asks_du_for_lengths(word: &[u8]) -> bool {
 
 fn of_find(call: &StoppedCall) -> UnsentMetadata {
     let of_test = |word: &[u8]| match word {
-        b"-amin" | b"-anewer" | b"-atime" | b"-cmin" | b"-cnewer" | b"-ctime" | b"-newerat"
-        | b"-newerct" | b"-used" => UnsentMetadata::TIMES,
+        b"-amin" | b"-anewer" | b"-atime" | b"-cmin" | b"-cnewer" | b"-ctime" | b"-used" => {
+            UnsentMetadata::TIMES
+        }
+        // `-newerXY` compares the times that its two letters stand for.
+        _ if word.strip_prefix(b"-newer").is_some_and(has_unsent_time) => UnsentMetadata::TIMES,
         b"-gid" | b"-group" | b"-nogroup" | b"-nouser" | b"-uid" | b"-user" => {
             UnsentMetadata::OWNER
         }
         b"-inum" | b"-links" | b"-samefile" => UnsentMetadata::LINK_COUNT,
         b"-fstype" | b"-mount" | b"-xdev" => UnsentMetadata::DEVICE,
-        // A format of `-printf`. A name with such a directive only costs a comparison of owners.
-        _ if word.split(|byte| *byte == b'%').skip(1).any(prints_owner) => UnsentMetadata::OWNER,
         _ => UnsentMetadata::empty(),
     };
-    call.command_line()
-        .split(|byte| *byte == 0)
-        .map(of_test)
-        .collect()
+    let command_line = call.command_line();
+    let words = Vec::from_iter(command_line.split(|byte| *byte == 0));
+    let formats = (0..words.len()).filter_map(|index| match words[index] {
+        b"-printf" => words.get(index + 1),
+        b"-fprintf" => words.get(index + 2),
+        _ => None,
+    });
+    let directives = formats.flat_map(|it| it.split(|byte| *byte == b'%').skip(1));
+    let tests = words.iter().copied().map(of_test);
+    tests.chain(directives.map(of_directive)).collect()
 }
 
-/// Whether the directive of `find -printf` that starts after a `%` is for the user or the group.
-fn prints_owner(directive: &[u8]) -> bool {
-    let letter = directive.iter().find(|it| !b"-+#. 0123456789".contains(it));
-    letter.is_some_and(|it| b"uUgG".contains(it))
+fn has_unsent_time(letters: &[u8]) -> bool {
+    letters.iter().any(|it| b"aBc".contains(it))
+}
+
+/// What the directive of `find -printf` that starts after a `%` prints.
+fn of_directive(directive: &[u8]) -> UnsentMetadata {
+    match directive.iter().find(|it| !b"-+#. 0123456789".contains(it)) {
+        Some(b'u' | b'U' | b'g' | b'G') => UnsentMetadata::OWNER,
+        Some(b'a' | b'A' | b'B' | b'c' | b'C') => UnsentMetadata::TIMES,
+        Some(b'n') => UnsentMetadata::LINK_COUNT,
+        _ => UnsentMetadata::empty(),
+    }
 }
 
 /// What reading the file at `path` uses. Most git commands refresh the index before they rely on it.
