@@ -1834,6 +1834,15 @@ class TestSharedFiles:
 
         assert ("access, change or creation time" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize("step", ["echo more >> d/{}", "truncate -s1 d/{}"])
+    def test_moved_and_changed_file_with_attributes_is_reported(self, machine, step):
+        machine.write({"plain": "12", "tagged": "12", "d/other": ""})
+        os.setxattr(machine.path("tagged"), "user.tag", b"1")
+        line = f"swarm run 'mv {{}} d && {step}' :::"
+
+        assert machine.succeed(f"{line} plain").stderr == ""
+        assert "`tagged` lack their owner" in machine.succeed(f"{line} tagged").stderr
+
 
 class TestNetwork:
     CONNECT = "(: < /dev/tcp/127.0.0.1/9) 2>/dev/null || echo fallback"

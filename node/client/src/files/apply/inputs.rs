@@ -152,8 +152,20 @@ impl ChangeApplier {
                     .entry(task, &change.path)
                     .is_some_and(WorkspaceEntry::is_directory)
         });
+        // So is a file that was moved and then changed.
+        let renamed = BTreeSet::from_iter(report.changes.iter().filter_map(|it| match &it.kind {
+            FileChangeKind::Link { source } => Some(source),
+            _ => None,
+        }));
+        let rewritten = report.changes.iter().filter(|change| {
+            let mut logs = report.accesses.iter();
+            !times.is_empty()
+                && !renamed.contains(&change.path)
+                && logs.any(|it| it.kinds(&change.path).contains(AccessKinds::MOVED))
+        });
         if let Some(path) = replaced
             .chain(moved)
+            .chain(rewritten)
             .map(|it| &it.path)
             .chain(copied)
             .find(|it| self.manifest.entry(task, it).is_some() && has_own_attributes(it))
