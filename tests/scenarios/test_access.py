@@ -1843,6 +1843,12 @@ class TestSharedFiles:
         assert machine.succeed(f"{line} plain").stderr == ""
         assert "`tagged` lack their owner" in machine.succeed(f"{line} tagged").stderr
 
+    def test_chosen_time_of_a_new_directory_outlasts_other_tasks(self, machine):
+        run = machine.succeed(
+            "swarm run 'mkdir d; touch d/{}; touch -d @1000 d' ::: a b c && stat -c %Y d"
+        )
+        assert run.stdout == "1000\n"
+
 
 class TestNetwork:
     CONNECT = "(: < /dev/tcp/127.0.0.1/9) 2>/dev/null || echo fallback"

@@ -132,7 +132,7 @@ impl TaskPlanner<'_> {
         let created = ClaimedEffect::Wrote(FileVersion::Directory);
         if let Some(status) = place.status.filter(FileStatus::is_directory) {
             if let Some(change) = change {
-                self.plan_mode_of_shared_directory(change, &place.path, &status);
+                self.plan_metadata_of_shared_directory(change, &place.path, &status);
             }
             let (path, existing) = (place.path.clone(), place.path);
             let place = DirectoryPlace { path, existing };
@@ -163,8 +163,8 @@ impl TaskPlanner<'_> {
         Ok(())
     }
 
-    /// Gives a directory that an earlier task has created too the mode that this one has chosen.
-    fn plan_mode_of_shared_directory(
+    /// Gives a directory that an earlier task has created too the mode and time that this one has chosen.
+    fn plan_metadata_of_shared_directory(
         &mut self,
         change: &AcceptedChange<'_>,
         path: &WorkspacePath,
@@ -173,8 +173,9 @@ impl TaskPlanner<'_> {
         let created = ClaimedEffect::Wrote(FileVersion::Directory);
         let mode = permitted_mode(change.change, true) | (status.mode & SETGID);
         let default_mode = (0o777 & !self.manifest.umask) | (status.mode & SETGID);
-        if mode != default_mode
-            && mode != status.mode
+        let mode = Some(mode).filter(|it| *it != default_mode && *it != status.mode);
+        let modified = Some(change.change.modified).filter(|it| !self.is_during_task(*it));
+        if (mode.is_some() || modified.is_some())
             && self
                 .earlier_claim(path)
                 .is_some_and(|it| it.effect == created)
@@ -182,8 +183,8 @@ impl TaskPlanner<'_> {
             self.plan.metadata.push(MetadataStep {
                 path: path.clone(),
                 inode: Some(status.inode),
-                mode: Some(mode),
-                modified: None,
+                mode,
+                modified,
             });
         }
     }
