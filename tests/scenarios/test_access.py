@@ -1811,10 +1811,22 @@ class TestSharedFiles:
         assert ("before that file arrived" in gate.open_for(run).stderr) == is_reported
 
     @pytest.mark.parametrize("option, is_reported", [("", True), ("--cpus 1", False)])
-    def test_cpu_count_is_reported(self, machine, option, is_reported):
-        run = machine.succeed(f"swarm run {option} --once 'echo $(nproc)'")
+    @pytest.mark.parametrize("line", ["echo $(nproc)", "./shard"])
+    def test_cpu_count_is_reported(self, machine, line, option, is_reported):
+        machine.write({"shard": script('seq "$(nproc)"')})
+        run = machine.succeed(f"swarm run {option} --once '{line}'")
 
         assert ("`nproc` prints 1" in run.stderr) == is_reported
+
+    @pytest.mark.parametrize("option, is_reported", [("", True), ("-b", False)])
+    def test_discarded_bytecode_is_reported(self, machine, option, is_reported):
+        machine.write({"p/a.py": ""})
+        run = machine.succeed(
+            f"swarm run /usr/bin/python3 -m compileall {option} ::: p"
+        )
+
+        assert ("compiles Python modules" in run.stderr) == is_reported
+        assert machine.path("p/a.pyc").exists() != is_reported
 
     @pytest.mark.parametrize(
         "code, is_reported",

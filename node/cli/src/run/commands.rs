@@ -122,9 +122,6 @@ impl CommandList {
             .take_while(|it| !it.to_string_lossy().starts_with(ITEMS_SEPARATOR));
         let command = Vec::from_iter(command.map(|it| it.as_encoded_bytes())).join(&b' ');
         dialect_warnings(&command).iter().for_each(|it| warn(it));
-        if args.job.cpus.is_none() && asks_for_cpu_count(&command) {
-            warn("`nproc` prints 1 in a task; `--cpus N` gives each more CPUs");
-        }
         let groups_items = args.parallel.groups_items();
         if !args.in_place {
             reject_private_items(&expanded, &url_items, groups_items)?;
@@ -210,7 +207,7 @@ impl CapturedCommands {
         if args.in_place {
             let workspace = capture_in_place(working_directory, &environment, &tasks)
                 .map_err(|error| ApiError::new(ErrorCode::Invalid, format_error_chain(&error)))?;
-            workspace.warnings.iter().for_each(|it| warn(it));
+            print_warnings(args, &workspace);
             return Ok(Self {
                 commands,
                 shell,
@@ -249,7 +246,7 @@ impl CapturedCommands {
         });
         drop(progress_bar);
         let mut workspace = captured.map_err(|error| capture_error(&error))?;
-        workspace.warnings.iter().for_each(|it| warn(it));
+        print_warnings(args, &workspace);
         add_downloads(args, &mut commands, &mut workspace)?;
         Ok(Self {
             commands,
@@ -369,8 +366,11 @@ fn warn(warning: &str) {
     stderr_line!("warning: {warning}");
 }
 
-/// Whether a line runs `nproc`, and that would obey the default of `OMP_NUM_THREADS`.
-fn asks_for_cpu_count(line: &[u8]) -> bool {
-    let mut words = line.split(|byte| !byte.is_ascii_alphanumeric() && !b"_-.".contains(byte));
-    words.any(|it| it == b"nproc") && std::env::var_os("OMP_NUM_THREADS").is_none()
+/// Prints the warnings of a capture, and one if `nproc` would obey the default of `OMP_NUM_THREADS`.
+fn print_warnings(args: &RunArgs, workspace: &CapturedWorkspace) {
+    workspace.warnings.iter().for_each(|it| warn(it));
+    let has_thread_count = args.job.cpus.is_some() || std::env::var_os("OMP_NUM_THREADS").is_some();
+    if !has_thread_count && workspace.programs.iter().any(|(name, _)| name == "nproc") {
+        warn("`nproc` prints 1 in a task; `--cpus N` gives each more CPUs");
+    }
 }

@@ -68,6 +68,8 @@ const INDIRECT_EXPANSIONS: [&str; 13] = [
 const INTERPRETERS: [&str; 10] = [
     "Rscript", "awk", "gawk", "jq", "mawk", "node", "perl", "php", "python", "ruby",
 ];
+/// How a line asks for the bytecode that Python otherwise writes in passing. With `-b`, it goes beside its source.
+const BYTECODE_COMPILER: &str = "-m compileall";
 /// The files that `make` runs unasked, in order of preference.
 pub(super) const MAKEFILE_NAMES: [&[u8]; 3] = [b"GNUmakefile", b"makefile", b"Makefile"];
 
@@ -188,8 +190,15 @@ impl WorkspacePlanner<'_> {
         {
             self.check_unparsed_code(user, code);
         }
+        // The caller knows whether it has chosen the number that this prints.
+        if analysis.programs.contains("nproc") {
+            self.programs.insert("nproc", false);
+        }
         let code = String::from_utf8_lossy(code);
         self.warn_about_computed_names(user, &code);
+        if code.contains(BYTECODE_COMPILER) && !code.contains(" -b") {
+            self.warnings.insert(format!("{user} compiles Python modules, but `__pycache__` is scratch space, whose files are not delivered"));
+        }
         // bash sets it whether or not it is used, so the tracer cannot tell.
         if ["$HOSTNAME", "${HOSTNAME"]
             .iter()
