@@ -996,6 +996,21 @@ for name in os.listdir("d"):
 
 
 class TestWithheldVariables:
+    def test_variable_with_swarms_prefix_is_reported(self, machine):
+        machine.write({"step": script("echo ${SWARM_SIZE:-30} $SWARM_INDEX")})
+        exports = "SWARM_SIZE=200 SWARM_INDEX=7"
+
+        run = machine.succeed(f"{exports} swarm run --once ./step")
+        assert re.findall(r"uses `(\w+)`", run.stderr) == ["SWARM_SIZE"]
+        run = machine.succeed(f"{exports} swarm run --env SWARM_SIZE --once ./step")
+        assert (run.stdout, run.stderr) == ("200 0\n", "")
+
+    def test_name_in_a_compiled_program_gets_a_warning(self, machine):
+        machine.succeed(r"cp /bin/true tool; printf '\0DEV_TOKEN\0' >> tool")
+
+        run = machine.succeed("DEV_TOKEN=xy OTHER_TOKEN=xy swarm run --once ./tool")
+        assert re.findall(r"--env (\w+)", run.stderr) == ["DEV_TOKEN"]
+
     @pytest.mark.full
     @pytest.mark.parametrize(
         "setting, is_reported",

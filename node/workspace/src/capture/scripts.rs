@@ -125,6 +125,10 @@ impl WorkspacePlanner<'_> {
         };
         if is_other_language {
             self.check_unparsed_code(&user, &text);
+        } else if text.contains(&0) {
+            // A compiled program has the names that it passes to `getenv` among its strings.
+            let path = script.path.display_from(&self.working_directory);
+            self.warn_about_mentioned_variables(&format!("the program `{path}`"), &text);
         }
         // A script may never get there, or erase only its temporary files.
         if let Some(program) = analysis.secure_eraser() {

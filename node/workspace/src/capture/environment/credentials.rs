@@ -25,6 +25,10 @@ const HARMLESS_KEY_KINDS: [&str; 8] = [
     "PUBLIC",
     "SORT",
 ];
+/// The values of a switch, such as `TWO_PASS` or `USE_AUTH`.
+const SWITCH_VALUES: [&str; 10] = [
+    "", "0", "1", "false", "no", "none", "off", "on", "true", "yes",
+];
 /// How the tokens of well-known services begin.
 const TOKEN_PREFIXES: [&str; 20] = [
     "AGE-SECRET-KEY-",
@@ -57,6 +61,13 @@ const TOKEN_RUN_BYTES_MIN: usize = 12;
 /// Whether a variable's name or value suggests a credential.
 pub fn is_credential_variable(name: &str, value: &str) -> bool {
     is_credential_name(name) || contains_credential(value)
+}
+
+/// Whether a value is more than a switch.
+pub(super) fn may_be_secret(value: &str) -> bool {
+    !SWITCH_VALUES
+        .iter()
+        .any(|it| value.eq_ignore_ascii_case(it))
 }
 
 pub(super) fn is_credential_name(name: &str) -> bool {

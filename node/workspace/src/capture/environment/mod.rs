@@ -162,13 +162,15 @@ impl CapturedEnvironment {
     }
 
     /// The withheld variables that are worth a warning if code that is not parsed mentions them:
-    /// credentials, and those that locate files.
+    /// credentials, those with swarm's prefix, and those that locate files.
     pub(super) fn notable_withheld(&self) -> impl Iterator<Item = (&String, &WithheldReason)> {
         self.withheld.iter().filter(|(name, reason)| {
             name.starts_with("XDG_")
                 || matches!(
                     reason,
-                    WithheldReason::CredentialName | WithheldReason::CredentialValue
+                    WithheldReason::CredentialName
+                        | WithheldReason::CredentialValue
+                        | WithheldReason::Reserved
                 )
         })
     }

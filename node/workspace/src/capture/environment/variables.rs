@@ -10,7 +10,7 @@ use std::path::Path;
 
 use swarm_protocol::{EnvName, EnvValue};
 
-use super::credentials::{contains_credential, is_credential_name};
+use super::credentials::{contains_credential, is_credential_name, may_be_secret};
 use super::{EnvironmentError, EnvironmentRequest};
 
 /// Maximum length of `NAME=VALUE`: Linux's `MAX_ARG_STRLEN` without the terminating NUL.
@@ -21,7 +21,11 @@ pub(super) const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
 // In these lists, a trailing `*` matches any suffix.
 
 /// Variables that bash or the node sets for each task.
-const TASK_VARIABLES: &str = "_ HOSTNAME OLDPWD PARALLEL_JOBSLOT PARALLEL_SEQ SHLVL SWARM_*";
+const TASK_VARIABLES: &str = "\
+    _ HOSTNAME OLDPWD PARALLEL_JOBSLOT PARALLEL_SEQ SHLVL SWARM_ATTEMPT SWARM_INDEX SWARM_ITEM SWARM_JOB \
+    SWARM_NODE_NAME SWARM_RESOURCE_* SWARM_SEED SWARM_SEED_HEX SWARM_SLOT SWARM_TASK SWARM_WORKER";
+/// Variables that may configure swarm itself, and so have an invitation or a token.
+const RESERVED_VARIABLES: &str = "SWARM_*";
 /// Variables that describe this machine, login session or shell.
 const LOCAL_VARIABLES: &str = "\
     BASH_ENV BASH_XTRACEFD DBUS_* DESKTOP_SESSION DISPLAY DYLD_* GNOME_KEYRING_* GNOME_TERMINAL_* \
@@ -43,6 +47,7 @@ const PROXY_VARIABLES: &str = "ALL_PROXY FTP_PROXY HTTPS_PROXY HTTP_PROXY NO_PRO
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WithheldReason {
     Local,
+    Reserved,
     GpuSelection,
     Proxy,
     CredentialName,
@@ -202,6 +207,7 @@ impl fmt::Display for WithheldReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Local => f.write_str("it is specific to this machine or shell"),
+            Self::Reserved => f.write_str("names that start with `SWARM_` configure swarm"),
             Self::GpuSelection => f.write_str("it selects GPUs of this machine"),
             Self::Proxy => f.write_str("it configures this machine's network proxy"),
             Self::CredentialName => f.write_str("its name suggests a credential"),
@@ -230,12 +236,14 @@ fn withheld_reason(name: &str, value: &str) -> Option<WithheldReason> {
         Some(WithheldReason::GpuSelection)
     } else if is_listed(PROXY_VARIABLES, &name.to_ascii_uppercase()) {
         Some(WithheldReason::Proxy)
-    } else if !is_function && !value.is_empty() && is_credential_name(name) {
+    } else if !is_function && may_be_secret(value) && is_credential_name(name) {
         Some(WithheldReason::CredentialName)
     } else if entry_len(name, value) > VARIABLE_BYTES_MAX {
         Some(WithheldReason::TooLarge)
     } else if contains_credential(value) {
         Some(WithheldReason::CredentialValue)
+    } else if is_listed(RESERVED_VARIABLES, name) {
+        Some(WithheldReason::Reserved)
     } else {
         None
     }
@@ -331,6 +339,15 @@ mod tests {
         assert_eq!(variables.passed["BASH_FUNC_get_token%%"], "() { :; }");
         assert_eq!(variables.passed["HF_TOKEN"], "x");
         assert!(!variables.withheld.contains_key("HF_TOKEN"));
+    }
+
+    #[test]
+    fn switch_is_no_credential_whatever_its_name() {
+        for (name, value) in [("TWO_PASS", "1"), ("USE_AUTH", "False"), ("HF_TOKEN", "")] {
+            assert_eq!(withheld_reason(name, value), None, "{name}");
+        }
+        let reason = withheld_reason("DB_PASS", "1234");
+        assert_eq!(reason, Some(WithheldReason::CredentialName));
     }
 
     #[test]
