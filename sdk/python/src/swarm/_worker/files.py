@@ -7,10 +7,12 @@ import concurrent.futures.thread
 import contextlib
 import fcntl
 import functools
+import inspect
 import logging
 import multiprocessing.util
 import os
 import random
+import re
 import stat
 import sys
 import threading
@@ -212,16 +214,9 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
 
     def __iter__(self) -> Iterator[str]:
         # Most loops only copy the variables for a subprocess, but settings are selected by prefix.
-        code = calling_user_code()
-        if code:
+        if self.withheld and (frame := calling_user_frame()):
             # `"APP_"`, `"APP"` and `"^APP_.*"` are all tests for the same first word.
-            blocks = [code, *(it for it in code.co_consts if type(it) is type(code))]
-            constants = (it for block in blocks for it in block.co_consts)
-            groups = (
-                it if type(it) in (frozenset, tuple) else [it] for it in constants
-            )
-            texts = (it for group in groups for it in group if type(it) is str)
-            words = {it.strip("^_.*$") for it in texts}
+            words = {it.strip("^_.*$") for it in strings_in_scope(frame)}
             prefixes = tuple(f"{it}_" for it in words if it)
             for name in self.withheld:
                 is_selected = name in words or name.startswith(prefixes)
@@ -387,14 +382,43 @@ def guard_environment() -> GuardedEnvironment:
 
 
 def calling_user_code() -> types.CodeType | None:
-    """Return the code that has called into this module, if it is the user's.
+    """Return the code of the `calling_user_frame`."""
+    frame = calling_user_frame()
+    return frame.f_code if frame else None
+
+
+def calling_user_frame() -> types.FrameType | None:
+    """Return the frame that has called into this module, if its code is the user's.
 
     Libraries probe for many variables, such as `DISPLAY`, and work without them.
     """
     frame: types.FrameType | None = sys._getframe()
     while frame and frame.f_globals.get("__name__") in (__name__, *LOOKUP_MODULES):
         frame = frame.f_back
-    return frame.f_code if frame and _paths.is_user_code(frame.f_code) else None
+    return frame if frame and _paths.is_user_code(frame.f_code) else None
+
+
+def strings_in_scope(frame: types.FrameType) -> set[str]:
+    """Return the strings that a frame's code has as constants, in variables or in their attributes."""
+    code = frame.f_code
+    blocks = [code, *(it for it in code.co_consts if type(it) is type(code))]
+    names = {name for block in blocks for name in block.co_names}
+    values: list[Any] = [frame.f_globals.get(name) for name in names]
+    if frame.f_locals is not frame.f_globals:
+        values += frame.f_locals.values()
+    attributes = [
+        inspect.getattr_static(value, name, None)
+        for value in values
+        if type(value).__module__ != "builtins"
+        or isinstance(value, (type, types.ModuleType))
+        for name in names
+    ]
+    values += [*attributes, *(it for block in blocks for it in block.co_consts)]
+    groups = (it if type(it) in (frozenset, tuple) else [it] for it in values)
+    patterns = (
+        it.pattern if type(it) is re.Pattern else it for group in groups for it in group
+    )
+    return {it for it in patterns if type(it) is str}
 
 
 def flush_streams() -> None:
