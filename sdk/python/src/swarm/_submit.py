@@ -561,9 +561,11 @@ def worker_command(options: JobOptions) -> list[str]:
     for name in INHERITED_X_OPTIONS & sys._xoptions.keys():
         value = sys._xoptions[name]
         flags.append(f"-X{name}" if value is True else f"-X{name}={value}")
+    # Variables would disable buffering and bytecode in the children of calls too.
+    flags = ["-u", "-B", *sorted(flags), *(f"-W{it}" for it in sys.warnoptions)]
     if options.in_place:
-        return _in_place.worker_command(sorted(flags))
-    return [_environment.interpreter().name, *sorted(flags), "-c", WORKER_ENTRY_POINT]
+        return _in_place.worker_command(flags)
+    return [_environment.interpreter().name, *flags, "-c", WORKER_ENTRY_POINT]
 
 
 def function_id(call: CapturedCall) -> str:

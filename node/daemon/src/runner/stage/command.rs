@@ -10,7 +10,7 @@ use std::{io, slice};
 use swarm_api::display;
 use swarm_executor::{
     Backend, MemoryReservation, PersistentWorker, ProcessBackend, ProcessBackendOptions,
-    ProcessReuseMode, SandboxHostMount, SandboxedProgram, ScratchDir, WorkspaceProgram,
+    ProcessReuseMode, SandboxHostMount, SandboxedProgram, ScratchDir,
 };
 use swarm_layers::MergedRoot;
 use swarm_protocol::{
@@ -405,10 +405,9 @@ fn default_env(
 ) -> io::Result<Vec<(EnvName, EnvValue)>> {
     // Otherwise many programs start a thread per CPU, and slow down other tasks.
     let mut defaults = vec![("OMP_NUM_THREADS", stage.slots())];
-    // Disable Python's output buffering, and keep its bytecode caches out of the outputs. For
-    // command lines, the first would change the order of output compared with a local run.
-    let program = stage.workspace().map(|it| it.definition.program());
-    if program != Some(WorkspaceProgram::Shell) {
+    // Disable Python's output buffering, and keep its bytecode caches out of the outputs. In
+    // a workspace, the first would change the order of output compared with a local run.
+    if stage.workspace().is_none() {
         defaults.extend([("PYTHONUNBUFFERED", 1), ("PYTHONDONTWRITEBYTECODE", 1)]);
     }
     Ok(defaults
