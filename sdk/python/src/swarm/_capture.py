@@ -125,13 +125,13 @@ class CallCapturer:
         shares_caches: Whether a function with `functools.cache` keeps its state on a
             worker for the calls of other capturers.
         would_fork: Whether a local pool would fork its workers.
+        inherits_reporting: Whether calls get this process's warning filters and log levels.
 
     Attributes:
         unsent_values: The script's variables that cannot be pickled.
         expects_large_arguments: Whether the last call had any, so the next probably has.
         generation: Raising this gives later calls fresh global variables, unless their
             functions use `functools.cache`.
-        inherits_errors: Whether the filters that turn warnings into exceptions apply to calls.
     """
 
     def __init__(
@@ -141,6 +141,7 @@ class CallCapturer:
         *,
         shares_caches: bool = False,
         would_fork: bool = False,
+        inherits_reporting: bool = True,
     ) -> None:
         self.pool = pool
         self.script = script
@@ -149,8 +150,8 @@ class CallCapturer:
         self.shares_caches = shares_caches
         self.generation = 0
         self.expects_large_arguments = False
-        self.inherits_errors = True
-        self._context = current_context()
+        self.inherits_reporting = inherits_reporting
+        self._context = spawned_context()
         self._generators: dict[int, tuple[Any, bytes]] = {}
         self._has_warned = False
         self._would_fork = would_fork
@@ -169,12 +170,7 @@ class CallCapturer:
 
     def start_pass(self) -> CapturePass:
         """Start capturing calls during which their functions do not change."""
-        context = current_context()
-        if not self.inherits_errors:
-            filters = tuple(
-                it for it in context.warning_filters if it.action != "error"
-            )
-            context = context._replace(warning_filters=filters)
+        context = forked_context() if self.inherits_reporting else spawned_context()
         # Keeping the old object lets a task's pickle have one copy for all of its calls.
         if context != self._context:
             self._context = context
@@ -416,14 +412,18 @@ def is_inert(iterable: Iterable[Any]) -> bool:
     )
 
 
-def current_context() -> _wire.CallerContext:
+def spawned_context() -> _wire.CallerContext:
     """Return the state that a spawned child process would inherit from this one."""
+    argv = tuple(map(str, sys.argv))
+    return _wire.CallerContext(argv, own_search_path(tuple(sys.path)))
+
+
+def forked_context() -> _wire.CallerContext:
+    """Like `spawned_context`, with how this process reports warnings and log records."""
     loggers = list(logging.root.manager.loggerDict.items())
     levels = [(name, it.level) for name, it in loggers if getattr(it, "level", 0)]  # type: ignore[union-attr]
     filters: tuple[Any, ...] = tuple(warnings.filters)
-    return _wire.CallerContext(
-        argv=tuple(map(str, sys.argv)),
-        path=own_search_path(tuple(sys.path)),
+    return spawned_context()._replace(
         warning_filters=describe_filters(filters),
         log_levels=(("", logging.root.level), *levels),
         disabled_loggers=tuple(

@@ -135,7 +135,10 @@ class Executor(futures.Executor):
         connection = _node.connect()
         would_fork = _settings.would_fork(mp_context)
         self._capturer = CallCapturer(
-            connection.pool, options.main_script(), would_fork=would_fork
+            connection.pool,
+            options.main_script(),
+            would_fork=would_fork,
+            inherits_reporting=would_fork,
         )
         submitter = JobSubmitter(
             connection,
@@ -149,7 +152,7 @@ class Executor(futures.Executor):
         if initializer is not None:
             # Its own capturer keeps a generator in `initargs` apart from those of calls.
             initializer_pass = CallCapturer(
-                connection.pool, self._capturer.script
+                connection.pool, self._capturer.script, inherits_reporting=would_fork
             ).start_pass()
             submitter.initializer = initializer_pass.capture(initializer, initargs, {})
             if (error := dependency_error(submitter.initializer)) is not None:

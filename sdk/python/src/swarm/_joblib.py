@@ -6,7 +6,6 @@ so that options apply to each call, and calls share their large arguments.
 
 from __future__ import annotations
 
-import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -125,8 +124,7 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         submitter.has_own_workers = False
         submitter.compares_modules = False
         submitter.would_fork = False
-        # Of the program's filters, they get only those of `-W`.
-        self.executor._capturer.inherits_errors = bool(sys.warnoptions)
+        self.executor._capturer.inherits_reporting = False
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:

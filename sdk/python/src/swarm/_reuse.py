@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from ._canonical import CanonicalPickler, classes_by_id, ids_by_class
-from ._capture import current_context
+from ._capture import forked_context
 from ._future import Future
 from ._options import JobOptions
 from ._pickle import is_global
@@ -50,7 +50,7 @@ class CallKeys:
         self._class_ordinals: dict[type, int] = {}
         # Each entry keeps its object alive, so the ids stay unique.
         self._digests: dict[int, tuple[Any, str]] = {}
-        context = current_context()
+        context = forked_context()
         if "ipykernel" in sys.modules:
             context = context._replace(argv=())  # it names the kernel's connection file
         script = options.main_script()

@@ -180,12 +180,16 @@ class WarningFilter(NamedTuple):
 
 
 class CallerContext(NamedTuple):
-    """The interpreter state that a call inherits from the calling process."""
+    """The interpreter state that a call inherits from the calling process.
+
+    A spawned worker inherits only `argv` and `path`. It has no `warning_filters`, and keeps the
+    filters and log levels of its own imports.
+    """
 
     argv: tuple[str, ...]
     path: tuple[str, ...]
-    warning_filters: tuple[WarningFilter, ...]
-    log_levels: tuple[tuple[str, int], ...]
+    warning_filters: tuple[WarningFilter, ...] | None = None
+    log_levels: tuple[tuple[str, int], ...] = ()
     has_root_handler: bool = False
     # The number of handlers of each logger that does not propagate.
     handler_counts: tuple[tuple[str, int], ...] = ()

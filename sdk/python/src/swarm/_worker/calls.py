@@ -369,7 +369,7 @@ class CallRunner:
                     has_real_files=bool(task.settings.workspace.shared_directories)
                 ),
             ):
-                with keep_warning_filters():
+                with self.context.loading():
                     _settings.write_all(self.pending_settings)
                     self.pending_settings = {}
                     loaded = self.loader.load(task, call)

@@ -6,6 +6,7 @@ import builtins
 import contextlib
 import copy
 import functools
+import io
 import itertools
 import logging
 import os
@@ -45,7 +46,7 @@ class InheritedContext:
         self.new_lookups: list[Event] = []
         self.earlier_lookups: tuple[Event, ...] = ()
         self.current: _wire.CallerContext | None = None
-        self.inherited_filters = list(warnings.filters)
+        self.startup_filters = self.inherited_filters = list(warnings.filters)
         self.base_path = list(sys.path)
         self.stream_encoding = sys.stdout.encoding
         self.original_streams: dict[str, Any] = {
@@ -68,7 +69,7 @@ class InheritedContext:
         """Adopt a context. What calls have changed stays while the context is the same."""
         if context is None or context == self.current:
             return
-        previous = self.current or _wire.CallerContext((), (), (), ())
+        previous = self.current or _wire.CallerContext((), ())
         self.current = context
         sys.argv[:] = context.argv
         removed = set(previous.path).difference(context.path, self.base_path)
@@ -80,19 +81,32 @@ class InheritedContext:
             self.replace_inherited_filters(context.warning_filters)
         for name in {*previous.disabled_loggers, *context.disabled_loggers}:
             logging.getLogger(name).disabled = name in context.disabled_loggers
-        levels = {name: logging.NOTSET for name, _ in previous.log_levels}
+        levels = {
+            name: logging.NOTSET if name else logging.WARNING
+            for name, _ in previous.log_levels
+        }
         for name, level in (levels | dict(context.log_levels)).items():
             logging.getLogger(name).setLevel(level)
         self.place_forwarder()
 
-    def replace_inherited_filters(self, filters: Sequence[_wire.WarningFilter]) -> None:
-        """Adopt the caller's warning filters, behind those that calls have put first."""
+    def replace_inherited_filters(
+        self, filters: Sequence[_wire.WarningFilter] | None
+    ) -> None:
+        """Adopt the caller's warning filters or the interpreter's, behind those that calls have put first."""
         entries: Any = warnings.filters
         inherited_ids = set(map(id, self.inherited_filters))
         own = list(itertools.takewhile(lambda it: id(it) not in inherited_ids, entries))
-        set_warning_filters(filters)
+        set_warning_filters(filters or ())
+        if filters is None:
+            entries.extend(self.startup_filters)
         self.inherited_filters = list(entries)
         entries[:0] = own
+
+    def loading(self) -> contextlib.AbstractContextManager[None]:
+        """Wrap imports, whose warning filters count unless the caller's take their place."""
+        if self.current and self.current.warning_filters is None:
+            return contextlib.nullcontext()
+        return keep_warning_filters()
 
     def place_forwarder(self) -> None:
         """Give the root logger a handler only if the caller's has one, since calls test for that."""
@@ -110,7 +124,7 @@ class InheritedContext:
         """
         self.writer.is_muted = True
         try:
-            with keep_warning_filters():
+            with self.loading():
                 yield
         finally:
             self.writer.is_muted = False
@@ -119,12 +133,18 @@ class InheritedContext:
             if handlers:
                 # Calls may give it to handlers of their own.
                 self.forwarder.formatter = handlers[0].formatter
+            # Calls may read what these collect.
+            in_memory = list(filter(writes_to_memory, handlers))
             for handler in handlers:
-                self.forwarder.is_configured = True
-                self.forwarder.handler_filters += handler.filters
                 logging.root.removeHandler(handler)
-                handler.close()
-            self.place_forwarder()
+                if handler not in in_memory:
+                    self.forwarder.is_configured = True
+                    self.forwarder.handler_filters += handler.filters
+                    handler.close()
+            if self.forwarder.is_configured or not in_memory:
+                self.place_forwarder()
+            for handler in in_memory:
+                logging.root.addHandler(handler)
             for name, level in self.current.log_levels if self.current else ():
                 logging.getLogger(name).setLevel(level)
 
@@ -428,6 +448,12 @@ def forward_logging(forwarder: LogForwarder) -> None:
 
     logging.basicConfig = configure
     logging.Logger.callHandlers = handle  # type: ignore[method-assign]
+
+
+def writes_to_memory(handler: logging.Handler) -> bool:
+    """Return whether a handler keeps its records in this process."""
+    is_stream_handler = type(handler) is logging.StreamHandler
+    return is_stream_handler and type(getattr(handler, "stream", None)) is io.StringIO
 
 
 def own_handlers(name: str) -> dict[str, list[str]]:
