@@ -45,3 +45,14 @@ def reduce_swapped_array(value: Any) -> Any:
     if type(value) is array_type and not value.dtype.isnative:
         return value.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
     return None
+
+
+def reduce_irregular_array(value: Any) -> Any:
+    """Reduce a NumPy array that is read-only or not contiguous as a local pool does, or return ``None``.
+
+    Before protocol 5, its copy is writable and contiguous, so that `ravel` returns a view.
+    """
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
+    if type(value) is array_type and not (value.flags.forc and value.flags.writeable):
+        return value.copy(order="A").__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    return None

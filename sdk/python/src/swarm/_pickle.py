@@ -29,7 +29,12 @@ from ._blobs import BlobPool, CapturedBlob, Fingerprint, fingerprint
 from ._canonical import CACHED_FUNCTION, is_special_module
 from ._errors import Error, SerializationError
 from ._future import Future
-from ._library_objects import reduce_environment, reduce_settings, reduce_swapped_array
+from ._library_objects import (
+    reduce_environment,
+    reduce_irregular_array,
+    reduce_settings,
+    reduce_swapped_array,
+)
 from ._machine_local import MachineLocalStateError, is_instance, reject_machine_local
 from ._results import classes_sent_by_value
 from ._script_variables import (
@@ -302,8 +307,14 @@ class DependencyPickler(cloudpickle.Pickler):
     def reduce_array(self, array: Any) -> Any:
         reject_machine_local(array)
         # A local pool does not pickle the script's variables.
-        is_variable = self.variables and self.variables.current
-        if not is_variable and (reduced := reduce_swapped_array(array)):
+        if self.variables and self.variables.current:
+            reduced = self.variables.reduce_inherited_array(array)
+        else:
+            is_small = array.nbytes < _wire.BLOB_BYTES_MIN
+            reduced = reduce_swapped_array(array) or (
+                is_small and reduce_irregular_array(array)
+            )
+        if reduced:
             return reduced
         numpy = sys.modules["numpy"]
         is_plain = type(array) in (numpy.ndarray, numpy.memmap)

@@ -26,6 +26,7 @@ from cloudpickle import cloudpickle as cloudpickle_internals
 from . import _packages, _wire
 from ._custom_pickles import digest_droppable_attributes
 from ._fork_snapshot import ForkSnapshot
+from ._inherited_arrays import InheritedArrays
 from ._machine_local import MachineLocalStateError, reject_shared_object
 from ._main_script import (
     MainScript,
@@ -100,6 +101,7 @@ class ScriptVariables:
         self.constants: list[Any] = []
         self._unsent = unsent
         self._fork = fork
+        self._arrays = InheritedArrays()
         self._pickled_count = 0
         self._visited: dict[int, Any] = {}
 
@@ -173,6 +175,10 @@ class ScriptVariables:
             return _wire.Variable, (key, _wire.UnsentVariable(reason))
         digests = digest_droppable_attributes(value) if self._fork else None
         return _wire.Variable, (key, value, digests or None)
+
+    def reduce_inherited_array(self, array: Any) -> Any:
+        """Reduce an array in a variable as a forked worker would have it, or return ``None``."""
+        return self._arrays.reduce(array) if self._fork else None
 
     def value(self, key: _wire.VariableKey) -> Any:
         """Return the current value of a variable."""

@@ -27,8 +27,8 @@ import cloudpickle
 
 from .. import _settings, _stand_ins, _wire
 from .._errors import SerializationError
-from .._library_objects import reduce_swapped_array
-from .context import InheritedContext, keep_warning_filters
+from .._library_objects import reduce_irregular_array, reduce_swapped_array
+from .context import InheritedContext
 from .destructors import skip_destructors
 from .file_metadata import FileMetadataGuard
 from .files import (
@@ -468,7 +468,11 @@ class ResultPickler(cloudpickle.Pickler):
     """Gives the caller the arrays that it would get from a local pool."""
 
     def reducer_override(self, value: Any) -> Any:
-        return reduce_swapped_array(value) or super().reducer_override(value)
+        return (
+            reduce_swapped_array(value)
+            or reduce_irregular_array(value)
+            or super().reducer_override(value)
+        )
 
 
 def serialize(value: Any, task: TaskDirectory) -> _wire.Payload:
