@@ -333,6 +333,13 @@ class SkippedCleanup(NamedTuple):
     description: str
 
 
+class InitializerInput(NamedTuple):
+    """A file that a worker's initializer has read, with its size and its time in nanoseconds."""
+
+    path: str
+    version: tuple[int, int]
+
+
 class WorkerIdentity(NamedTuple):
     """A worker process.
 
@@ -360,6 +367,7 @@ Event = (
     | EntryPointLookup
     | StateDifference
     | SkippedCleanup
+    | InitializerInput
 )
 
 

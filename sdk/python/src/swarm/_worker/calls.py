@@ -47,6 +47,7 @@ from .import_effects import (
     flush_open_files,
     reopen_replaced,
 )
+from .initializer_inputs import recording_inputs
 from .loading import CallLoader, LoadedCall
 from .module_check import ModuleChecker
 from .replay import Replay
@@ -194,6 +195,7 @@ class CallRunner:
         self.own_files: list[str] = []
         self.skipped_cleanups: list[str] = []
         self.unreported_cleanups: list[str] = []
+        self.unreported_inputs: list[_wire.InitializerInput] = []
         self.differences: set[str] = set()
         self.repeated_differences: list[str] = []
         self.initializer_outcome: _wire.CallOutcome | None = None
@@ -324,7 +326,11 @@ class CallRunner:
         if self.import_failure:
             return CallFinished(self.import_failure)
         if task.settings.initializer and not self.initializer_outcome:
-            with self.loader.initializing(), self.modules.initializing():
+            with (
+                self.loader.initializing(),
+                self.modules.initializing(),
+                recording_inputs(self.unreported_inputs),
+            ):
                 finished = self.run(
                     task, task.settings.initializer, is_initializer=True
                 )
@@ -408,7 +414,8 @@ class CallRunner:
         if not is_initializer:
             events += tuple(map(_wire.StateDifference, self.take_differences()))
             events += tuple(map(_wire.SkippedCleanup, self.unreported_cleanups))
-            self.unreported_cleanups = []
+            events += tuple(self.unreported_inputs)
+            self.unreported_cleanups, self.unreported_inputs = [], []
         outcome = outcome._replace(seconds=seconds, events=events, files=files)
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)
