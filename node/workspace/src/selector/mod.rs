@@ -511,7 +511,7 @@ impl FileSelector {
         // A conflict copy has a task's content, whose record names the original.
         let is_in_conflict_copy = script.ancestors().any(|it| original_of_copy(&it).is_some());
         // It may be in the project of an earlier run.
-        let is_never_recorded = !is_recordable && local.extension().is_some();
+        let is_never_recorded = !is_recordable && local.extension().is_some_and(|it| it != "py");
         self.is_delivered_file(script)
             || is_in_conflict_copy
             || is_never_recorded
