@@ -348,6 +348,9 @@ class TestUndo:
         [
             ("'gzip < {} > out' ::: d/a", "rm d/a"),
             ("tar cf out ::: d", "rm -r d"),
+            ("cp {} out ::: d/a", ": > d/a"),
+            ("--once 'cat $(ls -d d)/a > out'", "rm d/a"),
+            ("'cp {} out; chmod 444 {}' ::: d/a", "rm -f d/a"),
             ("--once 'cat d/a >> log'", "swarm run rm ::: d/a"),
         ],
     )
@@ -358,8 +361,8 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo first"), "all that is left of `d")
         assert machine.succeed("cat * 2> /dev/null | cksum").stdout == before
-        machine.succeed("swarm undo --force first")
-        assert machine.files() == {"log": ""}
+        machine.run("swarm undo --force first")
+        assert machine.read("log") == "" and "out" not in machine.files()
 
     @pytest.mark.full
     def test_result_goes_although_its_script_is_gone(self, machine):
@@ -1162,7 +1165,7 @@ class TestUndo:
 
     def test_undo_says_where_the_files_of_the_run_have_gone(self, machine):
         machine.write({"a": "text\n"})
-        run = machine.succeed("swarm run --once cp a b && rm a && swarm undo")
+        run = machine.succeed("swarm run --once cp a b && swarm undo")
 
         directory = run.stderr.split("`")[-2]
         assert machine.succeed(f"cat {directory}/b.*").stdout == "text\n"

@@ -32,6 +32,7 @@ use crate::files::attributes::FileAttributes;
 use crate::files::compound::database_of_journal;
 use crate::files::trash::KeepError;
 use crate::files::trash::hash_stamps;
+use crate::files::trash::log::LoggedInput;
 use crate::files::trash::log::RecordedChange;
 use crate::files::trash::roots::check_has_no_mount;
 use crate::files::tree::{
@@ -84,9 +85,9 @@ pub(super) struct TaskPlan {
     /// A file that the task has removed in a shared directory, where there is no trash.
     #[serde(default)]
     pub(super) removed_shared_file: Option<WorkspacePath>,
-    /// The named files and directories from which the task has made its files, and that stay.
+    /// The files and directories from which the task has made its files, and that stay.
     #[serde(default)]
-    pub(super) inputs: Vec<WorkspacePath>,
+    pub(super) inputs: Vec<LoggedInput>,
     pub(super) claims: Vec<(WorkspacePath, PathClaim)>,
     pub(super) problems: Vec<ApplyProblem>,
 }
@@ -407,7 +408,7 @@ impl ChangeApplier {
             // The node is not trusted with paths, but an undo changes nothing at this one.
             self.log(context, path, RecordedChange::RemovedShared)?;
         }
-        if !plan.inputs.is_empty() && !plan.content_hashes.is_empty() {
+        if !plan.inputs.is_empty() {
             let logged = self
                 .trash
                 .lock()

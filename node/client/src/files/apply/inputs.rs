@@ -1,6 +1,8 @@
 //! Notices that a file which a task has used has changed or appeared, so that its result is outdated.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,6 +18,7 @@ use super::overwrite::has_own_attributes;
 use super::scratch::find_discarded_removal;
 use super::unsent_state::UnsentStateMonitor;
 use super::version::{FileVersion, starts_with};
+use crate::files::trash::log::LoggedInput;
 use crate::files::tree::{LocalFileKind, as_std_path};
 
 /// The files that all tasks name are examined again after this many times as long as that took.
@@ -244,43 +247,54 @@ impl ChangeApplier {
         }
     }
 
-    /// The items and other named files that a task has used and not changed, apart from its scripts and
-    /// temporary files. Once the user has deleted one, the task's files may be all that is left of it.
+    /// The items of a task and the data that it has read, unless it has changed them or they are temporary.
+    /// Once the user has deleted one, the task's files may be all that is left of it.
     pub(super) fn remaining_inputs(
         &self,
         task: &WorkspaceTask,
         report: &WorkspaceReport,
-    ) -> Vec<WorkspacePath> {
-        let is_read = |path: &&WorkspacePath| {
-            let log = report.accesses.as_ref();
-            log.is_none_or(|it| it.kinds(path).contains(AccessKinds::READ))
+    ) -> Vec<LoggedInput> {
+        let read_paths: Vec<_> = match &report.accesses {
+            Some(log) => (log.paths.iter())
+                .filter_map(|(path, kinds)| kinds.contains(AccessKinds::READ).then_some(path))
+                .collect(),
+            None => (task.entries.keys().chain(&task.shared_inputs))
+                .chain(&self.manifest.named_inputs)
+                .collect(),
         };
         let is_data = |path: &&WorkspacePath| {
-            let entry = self.manifest.entry(task, path);
-            entry.is_some_and(|it| it.mode & 0o111 == 0) && !is_script(path)
+            self.manifest.entry(task, path).is_some_and(|entry| {
+                let is_program = entry.mode & 0o111 != 0 && has_program_signature(path);
+                !entry.is_directory() && !is_program && !is_script(path)
+            })
         };
-        let is_directory_item = |path: &&WorkspacePath| {
-            let entry = self.manifest.entry(task, path);
-            entry.is_some_and(WorkspaceEntry::is_directory)
-        };
-        let directories = task.items.iter().filter(is_directory_item);
-        let items = task.items.iter().filter(is_read);
-        let named = (task.entries.keys().chain(&task.shared_inputs))
-            .chain(&self.manifest.named_inputs)
-            .filter(is_read)
-            .filter(is_data);
         let is_temporary = |path: &WorkspacePath| {
             !path.starts_with(&self.manifest.working_directory)
                 && path.ancestors().any(|it| it.is_temporary_directory())
         };
-        let changes = &report.changes;
-        let inputs = directories.chain(items).chain(named).filter(|path| {
-            self.layout.is_in_place()
-                && changes.binary_search_by(|it| it.path.cmp(path)).is_err()
+        let stays = |path: &&WorkspacePath| {
+            let changes = &report.changes;
+            let position = changes.binary_search_by(|it| it.path.cmp(path)).ok();
+            position.is_none_or(|it| changes[it].kind == FileChangeKind::Metadata)
                 && !is_temporary(path)
-                && as_std_path(path).exists()
-        });
-        Vec::from_iter(BTreeSet::from_iter(inputs.take(LOGGED_INPUTS_MAX).cloned()))
+        };
+        let describe = |path: &WorkspacePath| {
+            let file = as_std_path(path).symlink_metadata().ok()?;
+            Some(LoggedInput {
+                path: path.clone(),
+                len: if file.is_file() { file.len() } else { 0 },
+            })
+        };
+        let others = read_paths.into_iter().filter(|it| !task.items.contains(it));
+        let inputs = task
+            .items
+            .iter()
+            .chain(others.filter(is_data))
+            .filter(stays);
+        inputs
+            .filter_map(describe)
+            .take(LOGGED_INPUTS_MAX)
+            .collect()
     }
 
     fn edit_of(
@@ -337,6 +351,14 @@ impl ChangeApplier {
             ),
         });
     }
+}
+
+/// Whether a local file starts like a script or a program. On some file systems, every file is executable.
+fn has_program_signature(path: &WorkspacePath) -> bool {
+    let mut start = [0; 4];
+    let local = Some(as_std_path(path)).filter(|it| it.is_file());
+    let read = local.map(|it| File::open(it)?.read_exact(&mut start));
+    matches!(read, Some(Ok(()))) && (start.starts_with(b"#!") || start == *b"\x7fELF")
 }
 
 /// The warning for a task that has looked in vain for a file which this machine has by now, such as

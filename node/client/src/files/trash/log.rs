@@ -60,10 +60,18 @@ pub(in crate::files) enum UndoRecord {
     /// Files and directories from which a task has made its files, and that it has left in place.
     Inputs {
         task: TaskResultId,
-        paths: Vec<WorkspacePath>,
+        inputs: Vec<LoggedInput>,
     },
     /// The time of the last record of a batch. Later jobs and undos advance the log's own time.
     BatchEnd(FileTime),
+}
+
+/// A file or directory that a task has used.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::files) struct LoggedInput {
+    pub path: WorkspacePath,
+    /// Zero unless it is a regular file.
+    pub len: u64,
 }
 
 /// One job of a run, and its destination.

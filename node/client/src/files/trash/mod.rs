@@ -30,7 +30,9 @@ use walkdir::WalkDir;
 
 use self::budget::{Eviction, TrashBudget};
 pub use self::log::DeliveredJob;
-use self::log::{DeliveryRecord, LogEntry, RecordedChange, TaskResultId, UndoLog, UndoRecord};
+use self::log::{
+    DeliveryRecord, LogEntry, LoggedInput, RecordedChange, TaskResultId, UndoLog, UndoRecord,
+};
 use self::neighbors::NeighborStamps;
 use self::roots::{
     DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, UNDONE_DIRECTORY, UNSENT_DIRECTORY,
@@ -382,9 +384,9 @@ impl RunTrash {
     pub(super) fn log_inputs(
         &mut self,
         task: TaskResultId,
-        paths: Vec<WorkspacePath>,
+        inputs: Vec<LoggedInput>,
     ) -> io::Result<()> {
-        self.append(&UndoRecord::Inputs { task, paths })
+        self.append(&UndoRecord::Inputs { task, inputs })
     }
 
     /// Logs the state in which an append or an overwrite has left a file.

@@ -90,7 +90,9 @@ impl ChangeApplier {
         plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
         let log = result.report.accesses.as_ref();
         plan.removed_shared_file = log.and_then(|it| it.removed_shared_file.clone());
-        plan.inputs = self.remaining_inputs(result.task, result.report);
+        if result.report.changes.iter().any(|it| it.content_len() > 0) {
+            plan.inputs = self.remaining_inputs(result.task, result.report);
+        }
         self.make_room(&changes);
         self.keep_files_on_demand(&changes, result.subdirectory.as_deref())
             .map_err(ApplyError::PrivacyRecord)?;

@@ -5,7 +5,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::IGNORE_FILE_NAME;
 
-use crate::files::trash::log::{LogEntry, OriginalFate, RecordedChange, TaskResultId, UndoRecord};
+use crate::files::trash::log::{
+    LogEntry, LoggedInput, OriginalFate, RecordedChange, TaskResultId, UndoRecord,
+};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// Tells a file from one with the same inode number on another file system.
@@ -45,8 +47,10 @@ pub(super) struct UndoLogIndex<'a> {
     deliveries: HashMap<&'a WorkspacePath, (usize, usize)>,
     /// The inodes of the directories whose entries the run has changed.
     pub(super) directory_inodes: HashMap<&'a WorkspacePath, u64>,
+    /// The paths of which the run has changed more than the mode or time.
+    changed_paths: HashSet<&'a WorkspacePath>,
     /// What each task has made its files from.
-    inputs: HashMap<TaskResultId, &'a [WorkspacePath]>,
+    inputs: HashMap<TaskResultId, &'a [LoggedInput]>,
     /// The ignore files around the changed paths that are symbolic or hard links.
     pub(super) linked_ignore_files: Vec<WorkspacePath>,
 }
@@ -79,8 +83,8 @@ impl<'a> UndoLogIndex<'a> {
                     .entry(path)
                     .or_default()
                     .push(status.modified),
-                UndoRecord::Inputs { task, paths } => {
-                    index.inputs.insert(*task, paths);
+                UndoRecord::Inputs { task, inputs } => {
+                    index.inputs.insert(*task, inputs);
                 }
                 UndoRecord::BatchEnd(_) => {}
                 UndoRecord::Change { path, change, .. } => {
@@ -118,14 +122,16 @@ impl<'a> UndoLogIndex<'a> {
         index
     }
 
-    /// For each task, an input that something other than this run has removed.
+    /// For each task, an input that something other than this run has removed, or cut to less than half.
+    /// A smaller edit is more likely the reason for the undo.
     pub(super) fn missing_inputs(&self) -> HashMap<TaskResultId, &'a WorkspacePath> {
-        let is_missing = |path: &&WorkspacePath| {
-            let is_gone = as_std_path(path).symlink_metadata().is_err();
-            is_gone && !self.devices.contains_key(path)
+        let is_missing = |input: &&LoggedInput| {
+            let file = as_std_path(&input.path).symlink_metadata().ok();
+            let is_changed_by_run = self.changed_paths.contains(&input.path);
+            file.is_none_or(|it| it.len() < input.len.div_ceil(2)) && !is_changed_by_run
         };
-        let find_missing = |(task, paths): (&TaskResultId, &&'a [WorkspacePath])| {
-            Some((*task, paths.iter().find(is_missing)?))
+        let find_missing = |(task, inputs): (&TaskResultId, &&'a [LoggedInput])| {
+            Some((*task, &inputs.iter().find(is_missing)?.path))
         };
         self.inputs.iter().filter_map(find_missing).collect()
     }
@@ -186,6 +192,9 @@ impl<'a> UndoLogIndex<'a> {
             }
             _ => self.removed_lengths.remove(path),
         };
+        if !matches!(change, RecordedChange::Metadata { .. }) {
+            self.changed_paths.insert(path);
+        }
         let times = self.logged_times.entry(path).or_default();
         if let Some(old) = change.original() {
             times.push(old.status.modified);

@@ -597,27 +597,26 @@ impl<'a> RunReverter<'a> {
         // A task may have kept the size and the time of a file that it has overwritten.
         let is_complete_write =
             change.written.is_some() && change.entry.state == RecordState::Pending;
-        if let Some(current) =
-            current.filter(|it| is_complete_write || change.change.may_have_written(it))
-        {
+        let written = current.filter(|it| is_complete_write || change.change.may_have_written(it));
+        if let Some(current) = written {
             if change.change.writes_content()
                 && !must_go
                 && (precedes_loss || self.possible_last_copies.contains(&change.entry.offset))
             {
                 return Err(SkipReason::MayBeLastCopy);
             }
-            if let Some(input) = self.missing_inputs.get(&change.task)
-                && change.change.writes_content()
-                && !must_go
-                && current.len > 0
-            {
-                return Err(SkipReason::InputIsGone((*input).clone()));
-            }
             for directory in self.directories_with_rules_in(change.path) {
                 self.check_ignore_file_is_unneeded(change, &current, &directory)?;
             }
         }
         self.dependents.check_change(change, &self.index)?;
+        if let Some(input) = self.missing_inputs.get(&change.task)
+            && written.is_some_and(|it| it.len > 0)
+            && change.change.writes_content()
+            && !must_go
+        {
+            return Err(SkipReason::InputIsGone((*input).clone()));
+        }
         match change.change {
             RecordedChange::Placed { new, old, .. } => {
                 self.revert_placement(change, current, new, old.as_ref())

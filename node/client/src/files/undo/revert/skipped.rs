@@ -22,7 +22,7 @@ pub(super) enum SkipReason {
     TakenByLaterJob(String),
     /// It may have been made from a file that is no longer there.
     MayBeLastCopy,
-    /// Its task has made it from this file, which the user has since moved or deleted.
+    /// Its task has made it from this file, which the user has since moved, deleted or emptied.
     InputIsGone(WorkspacePath),
     NotEmpty,
     OpenForWriting,
