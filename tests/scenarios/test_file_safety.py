@@ -4643,6 +4643,16 @@ class TestUnnamedFiles:
         assert_failed(machine.run("swarm run --once 'sh < step'"), "has a newline")
         machine.succeed("swarm run gzip ::: old*")
 
+    @pytest.mark.parametrize("target, is_refused", [("old/app", True), ("b", False)])
+    def test_ignore_file_is_not_moved_away_from_what_it_excludes(
+        self, machine, target, is_refused
+    ):
+        machine.write({"app/.swarmignore": "../data/pw\n", "data/pw": "1", "old/a": ""})
+
+        run = machine.run(f"swarm run mv {{}} {target} ::: app")
+        assert ("would mean other files" in run.stderr) == is_refused
+        assert machine.path("app").exists() == is_refused
+
     def test_conflict_copy_stays_behind_with_an_omitted_file(self, machine):
         machine.write({"d/a": "1", "d/a.swarm-conflict-undone": "private", "d/b": "1"})
 

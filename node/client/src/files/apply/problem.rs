@@ -119,6 +119,8 @@ pub(super) enum Refusal {
         "it is a link through which a pattern excludes files, which later runs would then send"
     )]
     LeavesPattern,
+    #[error("it is an ignore file whose patterns with `..` would mean other files there")]
+    ReanchorsPattern,
     #[error(
         "it is a link that forms a loop, leads to a directory around it, or has `..` after another name"
     )]
@@ -235,6 +237,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::LinkInPattern | Refusal::LeavesPattern) => {
                 "write the pattern for the link's target instead"
+            }
+            ProblemKind::Refused(Refusal::ReanchorsPattern) => {
+                "start those patterns with `~` or `/`"
             }
             ProblemKind::Refused(Refusal::AmbiguousLink) => {
                 "give the link a direct target, for example with `ln -sr`"

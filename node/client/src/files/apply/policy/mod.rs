@@ -194,6 +194,9 @@ impl ChangeApplier {
             policy
                 .check(change)
                 .map_err(|refusal| problem(ProblemKind::Refused(refusal)))?;
+            if policy.reanchors_patterns(change) {
+                return Err(problem(ProblemKind::Refused(Refusal::ReanchorsPattern)));
+            }
             if policy.removes_ignore_file(change) {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!("a task has moved or removed `{path}`, so its patterns no longer apply to new files there"));
@@ -400,6 +403,24 @@ impl ResultPolicy<'_> {
         let is_moved = matches!(&accepted.change.kind, FileChangeKind::Link { source } if is_ignore_file(source));
         let is_new = accepted.baseline.is_none() && accepted.change.kind != FileChangeKind::Remove;
         is_ignore_file(path) && is_new && !is_moved && !self.is_granted(path)
+    }
+
+    /// Whether an ignore file is moved away from the files that it excludes through `..`.
+    fn reanchors_patterns(&self, accepted: &AcceptedChange<'_>) -> bool {
+        let FileChangeKind::Link { source } = &accepted.change.kind else {
+            return false;
+        };
+        let keeps_surroundings = source.ancestors().nth(2) == accepted.target.ancestors().nth(2);
+        if self.is_redirected || !is_ignore_file(source) || keeps_surroundings {
+            return false;
+        }
+        let patterns = std::fs::read_to_string(as_std_path(source)).unwrap_or_default();
+        let roots = source
+            .parent()
+            .map(|it| FileSelector::outside_pattern_roots(&it));
+        self.is_removed(source)
+            && patterns.lines().any(|it| it.starts_with(".."))
+            && roots.iter().flatten().any(|it| !self.is_removed(it))
     }
 
     /// Whether an ignore file goes with its directory. Another task may
