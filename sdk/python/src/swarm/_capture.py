@@ -132,6 +132,7 @@ class CallCapturer:
         expects_large_arguments: Whether the last call had any, so the next probably has.
         generation: Raising this gives later calls fresh global variables, unless their
             functions use `functools.cache`.
+        converts_arrays: Whether arguments get the arrays of pickle's default protocol.
     """
 
     def __init__(
@@ -151,6 +152,7 @@ class CallCapturer:
         self.generation = 0
         self.expects_large_arguments = False
         self.inherits_reporting = inherits_reporting
+        self.converts_arrays = True
         self._context = spawned_context()
         self._generators: dict[int, tuple[Any, bytes]] = {}
         self._has_warned = False
@@ -357,7 +359,11 @@ class CapturePass:
         pool = self._capturer.pool
         variables = self._capturer.new_variables()
         main = BodyPickler(
-            pool, self._stable_arrays, function=function, variables=variables
+            pool,
+            self._stable_arrays,
+            function=function,
+            variables=variables,
+            converts_arrays=self._capturer.converts_arrays,
         )
         main.separate_ids = arguments.keys()
         main.serialize(body)
@@ -379,6 +385,7 @@ class CapturePass:
             function=function,
             is_self_contained=is_self_contained,
             variables=self._capturer.new_variables(),
+            converts_arrays=self._capturer.converts_arrays,
         )
 
 

@@ -125,6 +125,8 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         submitter.compares_modules = False
         submitter.would_fork = False
         self.executor._capturer.inherits_reporting = False
+        # It pickles with the highest protocol.
+        submitter.converts_arrays = self.executor._capturer.converts_arrays = False
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:

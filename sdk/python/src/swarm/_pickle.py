@@ -129,6 +129,7 @@ class DependencyPickler(cloudpickle.Pickler):
         is_self_contained: Whether to include definitions instead of referring to them.
         function: The called function, which is a definition even if it is local.
         variables: Collects the variables of the script, if workers import one.
+        converts_arrays: Whether to give arrays the byte order and layout of the default protocol.
 
     Attributes:
         definitions: The functions and classes that the pickle refers to, by their ids.
@@ -144,6 +145,7 @@ class DependencyPickler(cloudpickle.Pickler):
         is_self_contained: bool = False,
         function: object = None,
         variables: ScriptVariables | None = None,
+        converts_arrays: bool = True,
     ) -> None:
         self.file = io.BytesIO()
         self.buffers = BufferCollector(pool, stable_arrays)
@@ -151,6 +153,7 @@ class DependencyPickler(cloudpickle.Pickler):
         self.is_self_contained = is_self_contained
         self.function = function
         self.variables = variables
+        self.converts_arrays = converts_arrays
         # The script's variables start at this index of the memo.
         self.variables_start = sys.maxsize
         self.output = Pickled(buffers=self.buffers.blobs)
@@ -307,9 +310,10 @@ class DependencyPickler(cloudpickle.Pickler):
     def reduce_array(self, array: Any) -> Any:
         reject_machine_local(array)
         # A local pool does not pickle the script's variables.
+        reduced = None
         if self.variables and self.variables.current:
             reduced = self.variables.reduce_inherited_array(array)
-        else:
+        elif self.converts_arrays:
             is_small = array.nbytes < _wire.BLOB_BYTES_MIN
             reduced = reduce_swapped_array(array) or (
                 is_small and reduce_irregular_array(array)

@@ -94,6 +94,7 @@ class JobSubmitter:
         compares_modules: Whether to warn if the user's modules have other values in workers.
         is_new_pool: Whether workers must not remember files that have changed since.
         would_fork: Whether a local pool would fork its workers.
+        converts_arrays: As in `_wire.WorkerSettings`.
         library_settings: The settings that workers inherit, if they get their libraries.
         modules: The modules of all calls so far. Adding to them instead of replacing them
             keeps the environment, and so the workers, from alternating.
@@ -111,6 +112,7 @@ class JobSubmitter:
     compares_modules: bool = True
     is_new_pool: bool = True
     would_fork: bool = False
+    converts_arrays: bool = True
     library_settings: dict[str, bytes] = field(default_factory=dict)
     modules: set[str] = field(default_factory=set)
     workers: WorkerPool = field(init=False)
@@ -345,6 +347,7 @@ class JobSubmitter:
             function_name=batch[0].name,
             has_memory_limit=self.options.memory is not None,
             worker_number=next(worker_numbers),
+            converts_arrays=self.converts_arrays,
         )
         task = _wire.WireTask(settings, list(map(encoder.encode_call, batch)))
         return EncodedTask(pickle.dumps(task, pickle.HIGHEST_PROTOCOL), encoder.files)

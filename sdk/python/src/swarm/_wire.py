@@ -246,6 +246,7 @@ class WorkerSettings(NamedTuple):
         function_name: Names the function of the first call.
         has_memory_limit: Whether what other functions have cached could fail a call.
         worker_number: For `multiprocessing.current_process`, if the task starts a process.
+        converts_arrays: Whether results get the arrays of pickle's default protocol, unlike with loky.
     """
 
     timeout: float | None
@@ -260,6 +261,7 @@ class WorkerSettings(NamedTuple):
     function_name: str
     has_memory_limit: bool
     worker_number: int
+    converts_arrays: bool
 
 
 class WireTask(NamedTuple):

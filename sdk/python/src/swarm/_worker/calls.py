@@ -492,7 +492,8 @@ def serialize(value: Any, task: TaskDirectory) -> _wire.Payload:
         return is_small
 
     file = io.BytesIO()
-    ResultPickler(file, buffer_callback=take_large_buffer).dump(value)
+    pickler = ResultPickler if task.settings.converts_arrays else cloudpickle.Pickler
+    pickler(file, buffer_callback=take_large_buffer).dump(value)
     return _wire.Payload(task.write(file.getvalue()), tuple(buffers))
 
 
