@@ -928,19 +928,20 @@ def test_selecting_a_withheld_variable_by_prefix_fails_the_call(
 ) -> None:
     monkeypatch.setenv("APP_SECRET", "x")
     script = """
-        import os
+        import os, re
+        PREFIX = "APP_"
+        class Config: pattern = re.compile("^APP_")
+        def by_global(): return {k: v for k, v in os.environ.items() if k.startswith(PREFIX)}
+        def by_attribute(): return [it for it in os.environ if Config.pattern.match(it)]
         def settings(): return {k: v for k, v in os.environ.items() if k.startswith("APP_")}
         def split(): return [it for it in os.environ if it.split("_")[0] == "APP"]
         def listed(): return [it for it in os.environ if it in ("HOME", "APP_SECRET")]
         def others(): return [it for it in os.environ if it.startswith("LC_")]
         if __name__ == "__main__":
             with swarm.Executor() as pool:
-                print(*(type(pool.submit(it).exception()).__name__ for it in (settings, split, listed, others)))
+                print(*(type(pool.submit(it).exception()).__name__ for it in (by_global, by_attribute, settings, split, listed, others)))
     """
-    assert (
-        run_script(script, tmp_path).stdout
-        == "WorkspaceError WorkspaceError WorkspaceError NoneType\n"
-    )
+    assert run_script(script, tmp_path).stdout == "WorkspaceError " * 5 + "NoneType\n"
 
 
 @pytest.mark.parametrize(
