@@ -61,6 +61,8 @@ HARMLESS_PACKAGES = frozenset(
 # The exceptions among the setters of those.
 UNCOPIED_SETTER = re.compile(
     r"\.(addfont|colormaps\.register|set_epoch|setLoggerClass|setLogRecordFactory)$"
+    # A list or table of one of their classes.
+    r"|^[A-Z]\w*\.\w+\.(append|extend|insert|update)$"
 )
 # These affect code that never mentions their module.
 PROCESS_SETTER = re.compile(r"(^|\.)(setrlimit|install_opener)$")

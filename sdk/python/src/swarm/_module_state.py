@@ -46,6 +46,8 @@ DEPTH_MAX = 6
 FLAT_LENGTH_FACTOR = 50
 FLAT_TEXT_LENGTH_MAX = 16 << 20
 FLAT_TYPES = {bool, bytes, float, int, str, types.NoneType}
+# The other values in a table that their text describes, with subclasses such as `pandas.Timestamp`.
+CELL_TYPES = (datetime.date, datetime.time, datetime.timedelta, decimal.Decimal)
 # Later formats depend on the identities of objects.
 MARSHAL_VERSION = 2
 # Of a larger array, only evenly spaced items count.
@@ -596,12 +598,19 @@ def table_content(frame: Any) -> list[Any]:
     ]
     # NaN has several encodings.
     content: list[Any] = [
-        ascii(it) if type(it) in FLAT_TYPES else type(it).__name__ for it in values
+        ascii(it)
+        if type(it) in FLAT_TYPES or isinstance(it, CELL_TYPES)
+        else type(it).__name__
+        for it in values
     ]
     if frame.size <= TABLE_CELLS_MAX:
         numbers = frame.select_dtypes("number", exclude=["complex", "timedelta"])
         content.insert(0, own_content(numbers.to_numpy(float, na_value=0.0, copy=True)))
         others = frame.select_dtypes(exclude="number")
+        times = frame.select_dtypes(["datetime", "datetimetz", "timedelta", "bool"])
+        if times.size:
+            hashes = sys.modules["pandas"].util.hash_pandas_object(times, index=False)
+            content.insert(0, own_content(hashes.to_numpy(copy=True)))
         if others.size <= OBJECTS_MAX * FLAT_LENGTH_FACTOR:
             texts = [it for it in others.to_numpy(object).flat if type(it) is str]
             checksum = zlib.crc32(flat_content(texts, True, are_pairs=False))
