@@ -279,6 +279,16 @@ class ScriptVariables:
             self.add_those_of(value)
             if self._is_class_variable(cls, name, value):
                 self.add(_wire.VariableKey(cls, name))
+        # Members that are also numbers or strings could equal those of another class.
+        if (
+            issubclass(cls, enum.Enum)
+            and cls.__eq__ is object.__eq__
+            and not issubclass(cls, enum.Flag)
+        ):
+            for member in filter(None, cls):
+                for name, value in vars(member).items():
+                    if not name.startswith("_") and is_option(value):
+                        self.add(_wire.VariableKey(member, name))
 
     def _is_class_variable(self, cls: type, name: str, value: Any) -> bool:
         if issubclass(cls, enum.Enum) or name == "_abc_impl":

@@ -7,6 +7,7 @@ nested pickles, so reading a record neither runs user code nor imports user modu
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import io
 import itertools
@@ -129,9 +130,9 @@ class Startup(NamedTuple):
 
 
 class VariableKey(NamedTuple):
-    """An attribute of a class, a bound value of a function or, without an owner, a global."""
+    """An attribute of a class or an enum's member, a bound value of a function or, without an owner, a global."""
 
-    owner: type | types.FunctionType | None
+    owner: type | enum.Enum | types.FunctionType | None
     name: str
 
     def namespace(self, global_variables: Mapping[str, Any]) -> Mapping[str, Any]:
