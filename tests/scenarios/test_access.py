@@ -902,6 +902,7 @@ class TestStateOfTheMachine:
             ("setxattr('plain', 'user.a', b'1')", "not delivered"),
             ("setxattr(os.open('new', os.O_CREAT), 'user.a', b'1')", "not delivered"),
             ("listxattr('tagged')", "not sent"),
+            ("listxattr(os.open('tagged', os.O_RDONLY))", "not sent"),
             ("listxattr('plain')", ""),
         ],
     )

@@ -232,8 +232,8 @@ impl SyscallObserver {
                 call.follows(last),
                 PathOperation::Attribute(operation),
             ),
-            TracedCall::SetOpenFileAttribute => {
-                let used = unsent_metadata::of_attribute_call(call, AttributeOperation::Set)?;
+            TracedCall::OpenFileAttribute(operation) => {
+                let used = unsent_metadata::of_attribute_call(call, operation)?;
                 if let Some(path) = self.workspace_path_of_descriptor(call)? {
                     self.recorder.record_unsent_metadata(&path, used);
                 }

@@ -7,7 +7,7 @@ use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
     Attribute, Bind, Connect, Create, Execute, FileControl, Inspect, InspectFileSystem, Link, List,
-    Lock, Open, OpenHow, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, Signal,
+    Lock, Open, OpenFileAttribute, OpenHow, Ptrace, Remove, Rename, RenameWithFlags, Signal,
     StatAt, TestPermission, Truncate, Use,
 };
 
@@ -38,8 +38,8 @@ pub(in crate::process) enum TracedCall {
     Rename(PathArgument, PathArgument),
     RenameWithFlags,
     Attribute(LastSymlink, AttributeOperation),
-    /// `fsetxattr`.
-    SetOpenFileAttribute,
+    /// `fsetxattr` or `flistxattr`.
+    OpenFileAttribute(AttributeOperation),
     List,
     Lock,
     /// `fcntl`, which is traced only for the [`LOCK_COMMANDS`].
@@ -174,11 +174,12 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([316, 353, 276, 382], RenameWithFlags),            // renameat2
     ([188, 226, 5, 226], Attribute(Follow, Set)),       // setxattr
     ([189, 227, 6, 227], Attribute(NoFollow, Set)),     // lsetxattr
-    ([190, 228, 7, 228], SetOpenFileAttribute),         // fsetxattr
+    ([190, 228, 7, 228], OpenFileAttribute(Set)),       // fsetxattr
     ([191, 229, 8, 229], Attribute(Follow, Read)),      // getxattr
     ([192, 230, 9, 230], Attribute(NoFollow, Read)),    // lgetxattr
     ([194, 232, 11, 232], Attribute(Follow, ListNames)), // listxattr
     ([195, 233, 12, 233], Attribute(NoFollow, ListNames)), // llistxattr
+    ([196, 234, 13, 234], OpenFileAttribute(ListNames)), // flistxattr
     ([197, 235, 14, 235], Attribute(Follow, Read)),     // removexattr
     ([198, 236, 15, 236], Attribute(NoFollow, Read)),   // lremovexattr
     ([73, 143, 32, 143], Lock),                         // flock
