@@ -1827,9 +1827,10 @@ class TestSharedFiles:
         assert ("before that file arrived" in gate.open_for(run).stderr) == is_reported
 
     @pytest.mark.parametrize("option, is_reported", [("", True), ("--cpus 1", False)])
-    @pytest.mark.parametrize("line", ["echo $(nproc)", "./shard"])
+    @pytest.mark.parametrize("line", ["echo $(nproc)", "./shard", "make"])
     def test_cpu_count_is_reported(self, machine, line, option, is_reported):
         machine.write({"shard": script('seq "$(nproc)"')})
+        machine.write({"Makefile": "all:\n\tseq $(shell nproc)\n"})
         run = machine.succeed(f"swarm run {option} --once '{line}'")
 
         assert ("`nproc` prints 1" in run.stderr) == is_reported

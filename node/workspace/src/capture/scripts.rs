@@ -70,6 +70,8 @@ const INTERPRETERS: [&str; 10] = [
 ];
 /// How a line asks for the bytecode that Python otherwise writes in passing. With `-b`, it goes beside its source.
 const BYTECODE_COMPILER: &str = "-m compileall";
+/// How a Makefile runs `nproc`.
+const MAKEFILE_CPU_COUNTS: [&str; 2] = ["$(shell nproc", "$$(nproc"];
 /// The files that `make` runs unasked, in order of preference.
 pub(super) const MAKEFILE_NAMES: [&[u8]; 3] = [b"GNUmakefile", b"makefile", b"Makefile"];
 
@@ -240,6 +242,10 @@ impl WorkspacePlanner<'_> {
 
     fn check_unparsed_code(&mut self, user: &str, code: &[u8]) {
         self.warn_about_mentioned_variables(user, code);
+        let text = String::from_utf8_lossy(code);
+        if MAKEFILE_CPU_COUNTS.iter().any(|it| text.contains(it)) {
+            self.programs.insert("nproc", false);
+        }
         if let Some(test) = find_metadata_test(code) {
             self.note_metadata_test(user, test);
         }
