@@ -4641,7 +4641,7 @@ class TestUnnamedFiles:
         machine.write({"../private": "1", ".env": "1", "old\nname": "1", "step": step})
 
         assert_failed(machine.run("swarm run --once 'sh < step'"), "has a newline")
-        machine.succeed("swarm run gzip ::: old*")
+        machine.succeed("swarm run -0 gzip ::: old*")
 
     @pytest.mark.parametrize("target, is_refused", [("old/app", True), ("b", False)])
     def test_ignore_file_is_not_moved_away_from_what_it_excludes(
