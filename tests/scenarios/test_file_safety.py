@@ -4603,10 +4603,13 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "ls ::: c", "renamed")
         assert "c/public (" in sent and "c/prod (" not in sent
 
-    def test_pattern_applies_where_a_removed_link_has_led(self, machine):
+    @pytest.mark.parametrize(
+        "run", ["swarm run --once 'sh < step'", "cd; swarm run --once rm project/data"]
+    )
+    def test_pattern_applies_where_a_removed_link_has_led(self, machine, run):
         machine.write({"../store/a.pw": "private", "../store/public": "1"})
         machine.write({".swarmignore": "*.pw\n", "step": "find . -type l -delete"})
-        machine.succeed("ln -s ../store data; swarm run --once 'sh < step'")
+        machine.succeed(f"ln -s ../store data; {run}")
 
         sent = self.sent(machine, "--once ls ../store")
         assert "store/public (" in sent and "a.pw (" not in sent
@@ -4652,6 +4655,30 @@ class TestUnnamedFiles:
         run = machine.run(f"swarm run mv {{}} {target} ::: app")
         assert ("would mean other files" in run.stderr) == is_refused
         assert machine.path("app").exists() == is_refused
+
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "cd t/conf; swarm run --once 'rm $(ls)'",
+            "swarm submit job.toml --get . --force",
+        ],
+    )
+    def test_target_stays_withheld_without_a_link_on_its_way(self, machine, change):
+        command = '["sh", "-c", "mkdir conf; echo > conf/current"]'
+        machine.write({"job.toml": f'name = "j"\n[task.t]\ncommand = {command}\n'})
+        machine.write({"v/prod": "private", "v/public": "1"})
+        machine.succeed("mkdir -p t/conf; ln -s ../../v/prod t/conf/current")
+        machine.succeed(f"ln -s t/conf/current .env; {change}")
+
+        sent = self.sent(machine, "ls ::: v")
+        assert "v/public (" in sent and "v/prod (" not in sent
+
+    def test_target_of_a_private_link_above_the_project_is_withheld(self, machine):
+        machine.write({"a/conf/prod": "private", "a/conf/public": "1"})
+        machine.succeed("ln -s a/conf/prod .env")
+
+        sent = self.sent(machine, "--once true", "a/conf")
+        assert "public (" in sent and "prod (" not in sent
 
     def test_conflict_copy_stays_behind_with_an_omitted_file(self, machine):
         machine.write({"d/a": "1", "d/a.swarm-conflict-undone": "private", "d/b": "1"})

@@ -144,6 +144,7 @@ impl<'a> WorkspacePlanner<'a> {
             warnings: BTreeSet::new(),
             has_new_private_link: false,
         };
+        planner.selector.note_links_of_project();
         for directories in [request.shared_directories, request.shared_on_any_node] {
             planner.selector.add_shared_directories(directories);
         }

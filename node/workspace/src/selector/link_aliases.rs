@@ -75,14 +75,17 @@ impl LinkAliases {
         self.unrecorded.insert(link);
     }
 
-    /// Notes a link that is about to be changed, if patterns apply behind it because it is at the top level.
-    pub(super) fn note_change(&mut self, link: &WorkspacePath) {
-        if link.parent().as_ref() == Some(&self.working_directory) && local_path(link).is_symlink()
-        {
-            let mut links = self.list_top_level();
-            links.retain(|(it, _)| it == link);
-            self.unrecorded.extend(links);
-        }
+    /// Records a link that is about to be changed, if patterns apply behind it for the jobs in its `directory`.
+    pub(super) fn record_top_level(
+        state_directory: &Path,
+        directory: &WorkspacePath,
+        link: &WorkspacePath,
+    ) -> io::Result<()> {
+        let mut aliases = Self::new(directory);
+        let target = real_path(local_path(link)).filter(|it| !it.starts_with(directory));
+        let pair = target.map(|it| (link.clone(), it));
+        aliases.unrecorded = BTreeSet::from_iter(pair.filter(|it| aliases.is_relevant(it)));
+        aliases.record(state_directory)
     }
 
     /// Records the links to the working directory, and those that have been [noted](Self::note_match).

@@ -442,7 +442,11 @@ impl FileSelector {
         state_directory: &Path,
         link: &WorkspacePath,
     ) -> std::io::Result<()> {
-        self.link_aliases.note_change(link);
+        if let Some(directory) = link.parent().filter(|_| local_path(link).is_symlink()) {
+            // No job may have listed the links that lead through this one.
+            self.note_links_around(&directory);
+            LinkAliases::record_top_level(state_directory, &directory, link)?;
+        }
         self.link_aliases.record(state_directory)?;
         self.note_local_link(link);
         self.private_links.record(state_directory)?;
@@ -863,14 +867,26 @@ impl FileSelector {
             && self.private_links.add(link, target)
     }
 
-    /// Like a job with a workspace, protects the targets of the private links at the top of the project.
+    /// Protects the targets of the private links at the top of the project, and in the directories around it.
     pub fn note_links_of_project(&mut self) {
-        let listing = self.project().map(|it| local_path(it).read_dir());
-        for entry in listing.into_iter().flatten().flatten().flatten() {
-            if entry.file_type().is_ok_and(|it| it.is_symlink())
-                && let Some(link) = to_workspace_path(entry.path())
+        self.note_links_around(&self.working_directory.clone());
+    }
+
+    /// Notes the links in `directory` and its ancestors, any of which may be the top of a project.
+    fn note_links_around(&mut self, directory: &WorkspacePath) {
+        for ancestor in directory.ancestors() {
+            if !can_be_project(&ancestor, self.home.as_ref())
+                || !self.private_links.begin_search(&ancestor)
             {
-                self.note_local_link(&link);
+                continue;
+            }
+            let listing = local_path(&ancestor).read_dir().into_iter().flatten();
+            for entry in listing.flatten().take(WORKING_DIRECTORY_ENTRIES_MAX) {
+                if entry.file_type().is_ok_and(|it| it.is_symlink())
+                    && let Some(link) = to_workspace_path(entry.path())
+                {
+                    self.note_local_link(&link);
+                }
             }
         }
     }

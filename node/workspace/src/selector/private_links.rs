@@ -24,6 +24,7 @@ pub(super) struct PrivateLinks {
     /// The paths of each new link and its target, each followed by a NUL. A record has the working
     /// directory before them, in the same way.
     unrecorded: Vec<u8>,
+    searched_directories: BTreeSet<WorkspacePath>,
 }
 
 impl PrivateLinks {
@@ -32,7 +33,13 @@ impl PrivateLinks {
             working_directory: working_directory.clone(),
             by_target: None,
             unrecorded: Vec::new(),
+            searched_directories: BTreeSet::new(),
         }
+    }
+
+    /// Returns whether a directory has yet to be searched for links.
+    pub(super) fn begin_search(&mut self, directory: &WorkspacePath) -> bool {
+        self.searched_directories.insert(directory.clone())
     }
 
     /// The links that lead, or have led, to the real location `target`.

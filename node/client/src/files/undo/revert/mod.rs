@@ -316,6 +316,7 @@ impl<'a> RunReverter<'a> {
 
     fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
         let mut selector = FileSelector::for_ignore_files(&self.run_directory);
+        selector.note_links_of_project();
         if changes.iter().any(|it| as_std_path(it.path).is_symlink()) {
             selector.note_links_below(&self.run_directory);
         }
