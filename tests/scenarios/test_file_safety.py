@@ -5350,6 +5350,13 @@ class TestClientDirectories:
         run = machine.run(f"{variable}=$PWD/t swarm submit job.toml --get .")
         assert_failed(run, "its trash or its records")
 
+    def test_cache_in_the_project_is_no_input(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["ls"]\ninputs.d = { dir = "." }\n'
+        machine.write({"job.toml": job, "c/swarm/layers/a": "private", "c/other": "1"})
+
+        run = machine.succeed("XDG_CACHE_HOME=$PWD/c swarm plan job.toml")
+        assert "c/other" in run.stdout and "layers/a" not in run.stdout
+
     def test_reserved_name_is_refused_in_any_case(self, machine):
         assert_failed(machine.run("swarm run touch ::: .SWARM-TMP-a"), "swarm")
         assert not machine.path(".SWARM-TMP-a").exists()

@@ -125,9 +125,12 @@ pub fn own_state_directories() -> impl Iterator<Item = PathBuf> {
         })
 }
 
-/// Whether `directory`, which has no symbolic links, is one of the user's state directories.
-pub(crate) fn is_state_directory(directory: &Path) -> bool {
-    static CANDIDATES: LazyLock<Vec<PathBuf>> = LazyLock::new(all_state_directories);
+/// Whether `directory`, which has no symbolic links, is one of the user's state directories, or the cache.
+pub(crate) fn is_client_directory(directory: &Path) -> bool {
+    static CANDIDATES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+        let directories = all_state_directories().into_iter();
+        directories.chain(persistent_cache_path()).collect()
+    });
 
     // Comparing the names first saves system calls in a walk.
     CANDIDATES.iter().any(|candidate| {

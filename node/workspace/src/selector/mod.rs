@@ -60,7 +60,7 @@ use self::pattern_prefixes::PatternPrefixes;
 pub use self::private_links::PRIVATE_LINKS_DIRECTORY;
 use self::private_links::PrivateLinks;
 use crate::capture::{LISTED_ENTRIES_MAX, WORKING_DIRECTORY_ENTRIES_MAX};
-use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_state_directory};
+use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_client_directory};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
@@ -1314,7 +1314,7 @@ pub fn has_directory_marker(directory: &WorkspacePath) -> bool {
 
 /// Whether a local directory is one in which a node or the client keeps the data of jobs.
 fn has_other_jobs(directory: &WorkspacePath) -> bool {
-    is_node_data_directory(directory) || is_state_directory(local_path(directory))
+    is_node_data_directory(directory) || is_client_directory(local_path(directory))
 }
 
 /// Whether a file is a native program in a `bin` directory that has a `lib` beside it.
