@@ -144,6 +144,10 @@ def dump(_):
         ("swarm run --once touch lab/__init__.py", False),
         ("swarm submit job.toml --get .", False),
         ("swarm run --once 'sh < install'", False),
+        (
+            "touch lab/__init__.py; mv lab/*.yml .; swarm run --once 'mv *.yml lab'",
+            False,
+        ),
         ("touch lab/__init__.py; swarm run --once 'echo >> lab/__init__.py'", True),
     ],
 )

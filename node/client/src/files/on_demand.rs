@@ -108,6 +108,16 @@ impl<'a> OnDemandKeeper<'a> {
             counterparts.extend(new_parent);
             is_public &= !is_private;
         }
+        let is_in_package =
+            |directory: WorkspacePath| as_std_path(&directory).join("__init__.py").exists();
+        let enters_package = !is_public
+            && path
+                .ancestors()
+                .skip(1)
+                .any(|it| !source.starts_with(&it) && is_in_package(it));
+        if enters_package || self.selector.is_kept_unshipped(source) {
+            self.keep_unshipped(path);
+        }
         if is_public {
             self.public_arrivals.push(path.clone());
         } else if self.moved_inode_count < MOVED_INODES_MAX
@@ -404,12 +414,8 @@ impl<'a> OnDemandKeeper<'a> {
             let is_software = is_directory && has_packages(&entry_path);
             let is_private =
                 !is_software && self.selector.is_private_entry(&entry_path, is_directory);
-            if is_private
-                && let Err(error) = self
-                    .selector
-                    .keep_unshipped(self.state_directory, &entry_path)
-            {
-                self.error = Some(error);
+            if is_private {
+                self.keep_unshipped(&entry_path);
             }
             if is_directory && (is_private || is_software) {
                 entries.skip_current_dir();
@@ -434,6 +440,12 @@ impl<'a> OnDemandKeeper<'a> {
             .any(|it| as_std_path(path).ends_with(it))
         {
             self.record(path);
+        }
+    }
+
+    fn keep_unshipped(&mut self, path: &WorkspacePath) {
+        if let Err(error) = self.selector.keep_unshipped(self.state_directory, path) {
+            self.error = Some(error);
         }
     }
 
