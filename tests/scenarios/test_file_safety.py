@@ -4680,6 +4680,23 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--once true", "a/conf")
         assert "public (" in sent and "prod (" not in sent
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            'inputs.x = { file = "../notes" }',
+            'inputs.x = { file = ".env" }',
+            'with = ["../notes"]',
+        ],
+    )
+    def test_job_file_that_a_task_has_edited_names_no_private_file(self, machine, line):
+        job = 'name = "j"\n[task.t]\ncommand = ["ls"]\ninputs.a = { file = "line" }\n'
+        machine.write({"job.toml": job, "../notes": "1", ".env": "1", "line": line})
+        machine.succeed("swarm run --once 'echo >> job.toml'; swarm plan job.toml")
+        machine.succeed("swarm run --once 'cat line >> job.toml'")
+
+        assert_failed(machine.run("swarm submit job.toml"), "a task has written")
+        machine.succeed("cp job.toml copy.toml; swarm validate copy.toml")
+
     def test_conflict_copy_stays_behind_with_an_omitted_file(self, machine):
         machine.write({"d/a": "1", "d/a.swarm-conflict-undone": "private", "d/b": "1"})
 

@@ -12,9 +12,11 @@ use std::path::{Component, Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use serde::Serialize;
+use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, InputTreeFile, SharedFileFingerprint, codec};
 use swarm_workspace::selector::{
-    FileSelector, NamedPath, links_on_the_way, named_credential_warning,
+    FileSelector, NamedPath, is_public_system_path, links_on_the_way, named_credential_warning,
+    real_path,
 };
 
 use super::error::{JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorWithSpan};
@@ -80,6 +82,8 @@ pub(super) struct JobBlobLoader<'a> {
     files: BTreeMap<String, u64>,
     /// Absent for files that were uploaded together with the job file.
     selector: Option<FileSelector>,
+    /// Whether a task has written the job file, so that its paths are not the user's choice.
+    is_from_task: bool,
     /// Whether the selector has been told the directories that nodes share.
     knows_shares: bool,
     /// Check files without hashing them. Set after the first error, because an invalid job is not
@@ -157,6 +161,7 @@ impl<'a> JobBlobLoader<'a> {
         let base = std::path::absolute(base).unwrap_or_else(|_| base.to_owned());
         Self {
             selector: (!options.confined).then(|| selector_for(&base)),
+            is_from_task: false,
             knows_shares: false,
             warnings: BTreeSet::new(),
             files: BTreeMap::new(),
@@ -173,6 +178,42 @@ impl<'a> JobBlobLoader<'a> {
             shared_dirs: Vec::new(),
             confined: options.confined,
             list_memory_bytes_max: options.list_memory_bytes_max,
+        }
+    }
+
+    /// Notes the local file that has the job.
+    pub(super) fn note_job_file(&mut self, path: &Path) {
+        let location = self.selector.as_mut().zip(real_path(path));
+        self.is_from_task = location.is_some_and(|(selector, it)| selector.is_delivered_file(&it));
+    }
+
+    /// If a task has written the job file, rejects a path that the task could not have read itself.
+    pub(super) fn check_author(
+        &mut self,
+        task_path: PathWithTaskName<'_>,
+    ) -> Result<(), JobFileErrorWithSpan> {
+        let path = self.to_local_path(task_path.path()?);
+        self.check_author_of(&path, task_path)
+    }
+
+    fn check_author_of(
+        &mut self,
+        path: &Path,
+        task_path: PathWithTaskName<'_>,
+    ) -> Result<(), JobFileErrorWithSpan> {
+        let Some(selector) = self.selector.as_mut().filter(|_| self.is_from_task) else {
+            return Ok(());
+        };
+        let is_in_reach = |target: WorkspacePath| {
+            let is_public = selector.is_in_project(&target) || is_public_system_path(&target);
+            is_public && matches!(selector.withholds_needed(&target, path.is_dir()), Ok(None))
+        };
+        match real_path(path).is_none_or(is_in_reach) {
+            true => Ok(()),
+            false => Err(task_path.error(
+                "is private or outside the project, and a task has written this job file; \
+                 read it, and submit a copy",
+            )),
         }
     }
 
@@ -324,6 +365,7 @@ impl<'a> JobBlobLoader<'a> {
         path: &Path,
         task_path: PathWithTaskName<'_>,
     ) -> Result<(), JobFileErrorWithSpan> {
+        self.check_author_of(path, task_path)?;
         let Some(selector) = &mut self.selector else {
             return Ok(());
         };

@@ -13,7 +13,7 @@ use swarm_protocol::{
     PlacementConstraint, Program, StageSpec,
 };
 
-use super::blobs::{BlobContentSource, JobBlobLoader, LocalBlobToUpload};
+use super::blobs::{BlobContentSource, JobBlobLoader, LocalBlobToUpload, PathWithTaskName};
 use super::error::{JobFileErrorCollector, JobFileErrorWithSpan};
 use super::keys::{JobFileInputSource, JobFileTaskDefinition, ParsedJobFile, TaskProgram};
 use super::schema::TableEntries;
@@ -241,6 +241,10 @@ fn stage_environment(
     let (TaskProgram::Command(argv), Some(resolver)) = (&task.program, blobs.submitter()) else {
         return Ok(Environment::default());
     };
+    for path in keys.with.iter().filter(|it| it.value.contains('/')) {
+        let task = &stage.name;
+        blobs.check_author(PathWithTaskName { path, task })?;
+    }
     let input_files = stage.inputs.iter().filter_map(|input| match input.source {
         InputSource::File(hash) => Some((input.path.as_str(), blobs.content_of(hash)?)),
         _ => None,

@@ -140,14 +140,18 @@ pub fn load(path: &Path, options: &JobFileLoadOptions<'_>) -> Result<JobReadyToS
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
-    if path
-        .extension()
-        .is_some_and(|extension| extension == "json")
-    {
-        parse_json(&text, base, &file_name, options)
-    } else {
-        parse(&text, base, &file_name, options)
-    }
+    check_request(&text, &file_name, options)?;
+    let is_json = path.extension().is_some_and(|it| it == "json");
+    let toml = match is_json {
+        true => read_json(&text, &file_name)?.to_toml(),
+        false => text::normalize(&text).to_string(),
+    };
+    check_request(&toml, &file_name, options)?;
+    let mut blobs = JobBlobLoader::new(base, options);
+    blobs.note_job_file(path);
+    // The lines of a JSON file are not those of its translation.
+    let shown_name = Some(file_name.as_str()).filter(|_| !is_json);
+    prepare_job(&toml, blobs, options).map_err(|it| it.into_error(&toml, shown_name))
 }
 
 fn read_bounded(path: &Path) -> Result<Vec<u8>, JobFileError> {
@@ -176,7 +180,7 @@ pub fn parse(
 ) -> Result<JobReadyToSign, JobFileError> {
     check_request(text, file_name, options)?;
     let text = text::normalize(text);
-    prepare_job(&text, base, options)
+    prepare_job(&text, JobBlobLoader::new(base, options), options)
         .map_err(|diagnostics| diagnostics.into_error(&text, Some(file_name)))
 }
 
@@ -189,12 +193,14 @@ pub fn parse_json(
     options: &JobFileLoadOptions<'_>,
 ) -> Result<JobReadyToSign, JobFileError> {
     check_request(text, file_name, options)?;
-    let invalid = |source| JobFileError::Json {
+    parse_value(&read_json(text, file_name)?, base, file_name, options)
+}
+
+fn read_json(text: &str, file_name: &str) -> Result<JobFileTable, JobFileError> {
+    serde_json::from_str(text).map_err(|source| JobFileError::Json {
         file_name: file_name.to_owned(),
         source,
-    };
-    let job: JobFileTable = serde_json::from_str(text).map_err(invalid)?;
-    parse_value(&job, base, file_name, options)
+    })
 }
 
 /// Reads a job from a value tree. Paths in it are relative to `base`. Diagnostics have a key path,
@@ -209,7 +215,8 @@ pub fn parse_value(
 ) -> Result<JobReadyToSign, JobFileError> {
     let text = job.to_toml();
     check_request(&text, name, options)?;
-    prepare_job(&text, base, options).map_err(|diagnostics| diagnostics.into_error(&text, None))
+    prepare_job(&text, JobBlobLoader::new(base, options), options)
+        .map_err(|diagnostics| diagnostics.into_error(&text, None))
 }
 
 /// Checks what is known before parsing: the size of the text, and the job name in `options`.
@@ -246,7 +253,7 @@ pub fn json_schema() -> Schema {
 
 fn prepare_job(
     text: &str,
-    base: &Path,
+    mut blobs: JobBlobLoader<'_>,
     options: &JobFileLoadOptions<'_>,
 ) -> Result<JobReadyToSign, JobFileErrorCollector> {
     let mut file = syntax::parse(text)?;
@@ -295,7 +302,6 @@ fn prepare_job(
             );
         }
     }
-    let mut blobs = JobBlobLoader::new(base, options);
     for task in &mut job.tasks {
         if !diagnostics.is_empty() {
             blobs.disable_hashing();

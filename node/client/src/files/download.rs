@@ -332,8 +332,10 @@ impl DownloadTarget {
                 .is_some()
             || is_executable
             || has_shell_extension(as_std_path(path));
-        // The user may make such a file executable, or import it.
-        let may_be_code = as_std_path(path).extension().is_none_or(|it| it == "py");
+        // The user may make such a file executable, import it or submit it.
+        let may_be_code = as_std_path(path)
+            .extension()
+            .is_none_or(|it| it == "py" || it == "toml");
         let new_directory = path.ancestors().skip(1).take_while(is_new).last();
         if let Some(directory) = new_directory.filter(|_| !is_software) {
             return match may_be_code {

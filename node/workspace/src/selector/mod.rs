@@ -458,7 +458,7 @@ impl FileSelector {
         self.ignore_rules.record_locations(state_directory, link)
     }
 
-    /// Records that a task has chosen the content of a file, if that may be run or select software.
+    /// Records that a task has chosen the content of a file, if that may be run, submitted, or select software.
     ///
     /// # Errors
     ///
@@ -480,8 +480,12 @@ impl FileSelector {
             let mut names = VERSION_FILE_NAMES.iter();
             names.any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
         });
+        // It may be a job file. New JSON files are mostly results, of which there may be many.
+        let may_be_job = local
+            .extension()
+            .is_some_and(|it| it == "toml" || (it == "json" && local.exists()));
         // Only in the project does a file without a record count as a task's.
-        match is_script || is_module || is_version_file || !self.is_in_project(path) {
+        match is_script || is_module || is_version_file || may_be_job || !self.is_in_project(path) {
             true => self.delivered_scripts.add(state_directory, path),
             false => Ok(()),
         }
