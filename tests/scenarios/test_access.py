@@ -484,6 +484,27 @@ class TestMissesElsewhere:
         run = machine.run("PATH=~/bin:$PATH swarm run ./check.sh ::: settin")
         assert_failed(run, "--include", "settings")
 
+    @pytest.mark.parametrize(
+        "listing",
+        [
+            'for tool in ~/.local/$1/*; do echo "$tool"; done',
+            "ls ~/.local/$1 2> /dev/null | wc -l",
+            "find ~/.local/$1 -type f 2> /dev/null | wc -l",
+        ],
+    )
+    @pytest.mark.parametrize("first", ["true", "first-tool"])
+    def test_listing_of_a_program_directory_counts(self, machine, first, listing):
+        machine.write(
+            {
+                "../.local/bin/first-tool": script("true"),
+                "../.local/bin/second-tool": script("true"),
+                "list.sh": script(f"{first}\n{listing}"),
+            }
+        )
+
+        run = machine.run("PATH=~/.local/bin:$PATH swarm run ./list.sh ::: bin")
+        assert_failed(run, "--include", ".local/bin")
+
     def test_empty_marker_directory_counts(self, machine):
         machine.write(
             {

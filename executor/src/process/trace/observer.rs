@@ -518,8 +518,12 @@ impl SyscallObserver {
                 access.kinds.set(AccessKinds::VIA_PROJECT_LINK, is_linked);
                 // The task learns that an absent directory has no entries.
                 let is_found = matches!(lookup.state, LookupState::Found { .. });
-                if !is_found && recorder.is_in_project(&path) && operation.precedes_listing(call) {
-                    access.kinds |= AccessKinds::LISTED;
+                if !is_found && operation.precedes_listing(call) {
+                    if recorder.is_in_project(&path) {
+                        access.kinds |= AccessKinds::LISTED;
+                    } else if call.is_from(&LISTING_PROGRAMS) {
+                        access.kinds |= AccessKinds::LISTED_ON_PURPOSE;
+                    }
                 }
                 recorder.record(path, access);
                 return Ok(Some(lookup));

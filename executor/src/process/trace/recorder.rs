@@ -420,7 +420,8 @@ impl AccessRecorder {
         let is_changed = self.state.lock().changed_directories.contains(&directory);
         let mut kinds = AccessKinds::LISTED;
         let is_working_directory = self.working_directory.as_ref() == Some(&directory);
-        let is_on_purpose = is_working_directory && is_deliberate();
+        let is_on_purpose =
+            (is_working_directory || !self.is_in_project(&directory)) && is_deliberate();
         kinds.set(AccessKinds::LISTED_ON_PURPOSE, is_on_purpose);
         if is_changed && (!is_working_directory || is_on_purpose) {
             kinds |= AccessKinds::OBSERVED_AFTER_CHANGE;

@@ -114,7 +114,8 @@ bitflags::bitflags! {
         const RENAMED_TO = 1 << 13;
         /// It listed the directory, or tried to remove it, after it had written or removed an entry.
         const OBSERVED_AFTER_CHANGE = 1 << 14;
-        /// A shell, `ls` or `find` listed the working directory, which many programs do by themselves.
+        /// A shell, `ls` or `find` listed the working directory or one outside the project, or tried to.
+        /// Many other programs list those by themselves.
         const LISTED_ON_PURPOSE = 1 << 15;
         /// It ran `mkdir` without `-p`, whose exit status tells whether the path was free.
         const CLAIMED = 1 << 16;

@@ -194,7 +194,7 @@ impl MissChecker {
             .flat_map(|log| log.unverified(manifest, task));
         let mut programs = None;
         paths.any(|(path, kinds)| {
-            kinds.contains(AccessKinds::READ)
+            kinds.intersects(AccessKinds::READ | AccessKinds::LISTED_ON_PURPOSE)
                 || !is_on_search_path(path, programs.get_or_insert_with(|| search_path(manifest)))
         })
     }
@@ -381,7 +381,7 @@ impl MissChecker {
     fn is_program_search(&mut self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
         // Python lists the directory of every script that it runs.
         if self.search_path.contains(path) {
-            return true;
+            return !kinds.contains(AccessKinds::LISTED_ON_PURPOSE);
         }
         let local = local_path(path);
         is_on_search_path(path, &self.search_path)
