@@ -2200,6 +2200,20 @@ class TestLaterRuns:
         assert_failed(run, "installed software")
         machine.succeed("swarm submit job.toml --get ../new")
 
+    @pytest.mark.parametrize("directory", [".aws", ".ssh/old", ".config"])
+    def test_directory_of_secrets_is_no_project(self, machine, directory):
+        machine.write(
+            {f"../{directory}/token": "secret", f"../{directory}/notes": "public\n"}
+        )
+
+        run = machine.run(
+            f"cd ~/{directory}; swarm run --once 'cat $(echo nekot | rev)'"
+        )
+        assert_failed(run, "--include")
+        assert "secret" not in run.stdout
+        run = machine.succeed(f"cd ~/{directory}; swarm run cat ::: notes")
+        assert run.stdout == "public\n"
+
     @pytest.mark.parametrize("command", ["rm", "truncate -s0", "'echo !secret >>'"])
     def test_loss_of_a_named_ignore_files_patterns_is_reported(self, machine, command):
         machine.write({".swarmignore": "secret\n"})

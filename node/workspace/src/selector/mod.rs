@@ -65,6 +65,9 @@ use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_client_directory};
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
     [b"/tmp", b"/var/tmp", b"/private/tmp", b"/private/var/tmp"];
+/// The directories, relative to the home directory, in which all programs keep their files.
+const SHARED_HOME_DIRECTORIES: [&[u8]; 4] =
+    [b".config", b".local", b".local/share", b".local/state"];
 const VERSION_CONTROL_NAMES: [&[u8]; 5] = [b".git", b".hg", b".svn", b".bzr", b".jj"];
 /// Starts the name of each temporary file of a delivery, which may be a link to a withheld file.
 pub const STAGING_PREFIX: &str = ".swarm-tmp-";
@@ -119,6 +122,7 @@ pub const SYMLINKS_MAX: usize = 40;
 /// The rules of one job. Reads `.swarmignore` files as it needs them.
 pub struct FileSelector {
     working_directory: WorkspacePath,
+    has_project: bool,
     /// The symbolic links through which the user has reached it, if it was given as a local path.
     entry_links: Vec<(WorkspacePath, WorkspacePath)>,
     home: Option<WorkspacePath>,
@@ -209,6 +213,8 @@ impl FileSelector {
             link_aliases: LinkAliases::new(working_directory),
             private_links: PrivateLinks::new(working_directory),
             working_directory: working_directory.clone(),
+            has_project: can_be_project(working_directory, home)
+                && !holds_settings_or_credentials(working_directory, home),
             on_demand: OnDemandRecords::default(),
             delivered_scripts: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
             unshipped: PathRecords::new(UNSHIPPED_DIRECTORY),
@@ -285,9 +291,10 @@ impl FileSelector {
         records.sync()
     }
 
-    /// The working directory, unless that is the home directory, above it, or for temporary files.
+    /// The working directory, unless that is the home directory, above it, or for temporary files,
+    /// credentials or the settings of all programs.
     pub fn project(&self) -> Option<&WorkspacePath> {
-        Some(&self.working_directory).filter(|it| can_be_project(it, self.home.as_ref()))
+        self.has_project.then_some(&self.working_directory)
     }
 
     pub fn is_in_project(&self, path: &WorkspacePath) -> bool {
@@ -1473,6 +1480,19 @@ fn can_be_project(directory: &WorkspacePath, home: Option<&WorkspacePath>) -> bo
     let mut homes = home.into_iter().chain(ACCOUNT_HOME.as_ref());
     let contains_home = homes.any(|it| it.starts_with(directory));
     !contains_home && !directory.is_root() && !is_temporary_directory(directory)
+}
+
+fn holds_settings_or_credentials(directory: &WorkspacePath, home: Option<&WorkspacePath>) -> bool {
+    is_shared_by_programs(directory, home) || directory.ancestors().any(|it| is_credential(&it))
+}
+
+/// Whether a directory is one such as `~/.config`, in which all programs keep their files.
+pub(crate) fn is_shared_by_programs(
+    directory: &WorkspacePath,
+    home: Option<&WorkspacePath>,
+) -> bool {
+    home.and_then(|home| directory.strip_prefix(home))
+        .is_some_and(|it| SHARED_HOME_DIRECTORIES.contains(&it))
 }
 
 pub(crate) fn is_temporary_directory(directory: &WorkspacePath) -> bool {

@@ -12,15 +12,12 @@ use super::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_ENTRIES_MAX, Addition, MissChecker, MissHandling, MissedPath,
 };
 use crate::capture::file_system::{LocalFileSystem, local_path};
-use crate::selector::{is_temporary_directory, is_version_control_name};
+use crate::selector::{is_shared_by_programs, is_temporary_directory, is_version_control_name};
 
 /// After misses in this many ordinary directories, the whole project is added.
 const SCATTERED_DIRECTORIES_MIN: usize = 4;
 /// With this many misses in a directory, the question is about the directory.
 const SIBLINGS_MIN: usize = 3;
-/// The directories, relative to the home directory, in which all programs keep their files.
-const SHARED_HOME_DIRECTORIES: [&[u8]; 4] =
-    [b".config", b".local", b".local/share", b".local/state"];
 
 /// A file or directory that only the user can have sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -198,10 +195,6 @@ impl MissChecker {
 
     /// Whether a directory holds much that has nothing to do with its other files.
     fn is_too_broad(&self, directory: &WorkspacePath) -> bool {
-        let in_home = self
-            .home
-            .as_ref()
-            .and_then(|home| directory.strip_prefix(home));
         directory.mount_point().is_none()
             || is_temporary_directory(directory)
             || self.working_directory.starts_with(directory)
@@ -209,6 +202,6 @@ impl MissChecker {
                 .home
                 .as_ref()
                 .is_some_and(|home| home.starts_with(directory))
-            || (in_home.is_some_and(|it| SHARED_HOME_DIRECTORIES.contains(&it)))
+            || is_shared_by_programs(directory, self.home.as_ref())
     }
 }
