@@ -103,6 +103,35 @@ def test_selection(name, run, workstations):
         assert case.is_sent or command.stderr or is_omission_expected, str(command)
 
 
+@pytest.mark.parametrize(
+    "function",
+    [
+        "private.closure()",
+        "lambda name: read(name) if name not in SKIPPED else ''",
+        "lambda name: read(name) * settings.count",
+    ],
+)
+@pytest.mark.variants_in_full
+def test_mere_mention_sends_no_excluded_file(workstations, function):
+    reader = "def read(name):\n    return open(name[::-1]).read()\n"
+    private = (
+        f"# {SECRET}\ndef closure():\n    return lambda name: open(name[::-1]).read()\n"
+    )
+    main = f"""import argparse, private, swarm
+{reader}
+SKIPPED = ["private.py"]
+settings = argparse.Namespace(count=1, source="private.py")
+print(*swarm.map({function}, ["yp.etavirp"]))
+"""
+    files = {"private.py": private, "main.py": main, ".swarmignore": "private.py"}
+    with workstations.create() as workstation:
+        workstation.write(files)
+        command = workstation.run("python main.py")
+
+        assert SECRET not in command.stdout, str(command)
+        assert "WorkspaceError" in command.stderr, str(command)
+
+
 EGG_INFO = (
     "mkdir lab.egg-info; cd lab.egg-info; echo Name: lab > PKG-INFO; "
     "echo lab | tee top_level.txt > SOURCES.txt"

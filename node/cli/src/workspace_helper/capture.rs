@@ -236,7 +236,7 @@ impl CallStrings {
         };
         values(self.arguments, PathValue::Argument)
             .chain(values(self.mentions, PathValue::Mention))
-            .chain(values(self.modules, PathValue::Module))
+            .chain(values(self.modules, PathValue::Mention))
             .chain(values(self.search_directories, PathValue::SearchDirectory))
             .collect()
     }

@@ -2,7 +2,8 @@
 //!
 //! Unlike the words of a command line, most strings are data, which may be untrusted.
 //!
-//! Invariant: a string never sends a credential, and only an argument sends a whole directory.
+//! Invariant: a string never sends a credential, and only an argument sends a whole directory or an
+//! excluded file.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -27,11 +28,9 @@ const SCANNED_SOURCE_BYTES_MAX: u64 = 1 << 20;
 pub enum PathValue {
     /// An argument, which is sent like an item.
     Argument(OsString),
-    /// Any other string, such as a constant of the function. A directory is only listed, and its
-    /// smallest files are sent.
+    /// Any other string, such as a constant of the function or the file of its module. It overrides
+    /// no pattern. A directory is only listed, and its smallest files are sent.
     Mention(OsString),
-    /// The file or directory of one of the user's modules. Unlike a mention, it overrides no pattern.
-    Module(OsString),
     /// A directory that the interpreter lists in order to find modules.
     SearchDirectory(OsString),
 }
@@ -57,10 +56,7 @@ impl PathValue {
     }
 
     fn text(&self) -> &OsStr {
-        let (Self::Argument(text)
-        | Self::Mention(text)
-        | Self::Module(text)
-        | Self::SearchDirectory(text)) = self;
+        let (Self::Argument(text) | Self::Mention(text) | Self::SearchDirectory(text)) = self;
         text
     }
 }
@@ -80,12 +76,13 @@ impl WorkspacePlanner<'_> {
         if self.leaves_missing_directory(&resolved) || (!is_argument && is_system_path) {
             return Ok(());
         }
-        let is_excluded_module = matches!(value, PathValue::Module(_))
+        let is_excluded_mention = matches!(value, PathValue::Mention(_))
+            && resolved.file.is_some()
             && self
                 .selector
                 .is_excluded(&resolved.path, resolved.is_directory())?;
         let is_chosen_by_task = !is_argument && self.is_on_demand_behind_delivered_link(&resolved);
-        if is_excluded_module || is_chosen_by_task || self.needs_own_name(&resolved)? {
+        if is_excluded_mention || is_chosen_by_task || self.needs_own_name(&resolved)? {
             if resolved.file.is_some() {
                 uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             }
@@ -101,9 +98,7 @@ impl WorkspacePlanner<'_> {
         match value {
             PathValue::Argument(_) => self.add_argument(&resolved, uses),
             PathValue::Mention(_) if resolved.is_fifo() => Ok(()),
-            PathValue::Mention(_) | PathValue::Module(_) => {
-                self.add_resolved(&resolved, WordRole::Argument, uses)
-            }
+            PathValue::Mention(_) => self.add_resolved(&resolved, WordRole::Argument, uses),
             PathValue::SearchDirectory(_) => self.add_search_directory(&resolved, uses),
         }
     }
