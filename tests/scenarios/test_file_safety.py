@@ -2200,6 +2200,20 @@ class TestLaterRuns:
         assert_failed(run, "installed software")
         machine.succeed("swarm submit job.toml --get ../new")
 
+    @pytest.mark.parametrize("line", ["cd infra && sh step", "env -C infra sh step"])
+    def test_ignored_files_where_a_command_works_are_sent_on_demand(
+        self, machine, line
+    ):
+        files = {"a.state": "1", ".private/notes": "2", "b.state": "needed\n"}
+        machine.write({f"infra/{name}": text for name, text in files.items()})
+        machine.write({".gitignore": "*.state\n", "infra/step": "cat b.state"})
+
+        assert machine.succeed(f"swarm run --once '{line}'").stdout == "needed\n"
+        plan = machine.succeed(f"swarm run --dry-run --once '{line}'")
+        listed = plan.stdout + plan.stderr
+        assert "infra/step" in listed
+        assert "a.state" not in listed and "notes" not in listed
+
     @pytest.mark.parametrize("directory", [".aws", ".ssh/old", ".config"])
     def test_directory_of_secrets_is_no_project(self, machine, directory):
         machine.write(

@@ -115,7 +115,7 @@ impl WorkspacePlanner<'_> {
                 .ancestors()
                 .any(|it| walk.private_targets.contains(&it))
                 || file.is_some_and(|it| walk.private_inodes.contains(&it.stamp.identity()));
-            !is_aliased || path.ancestors().any(|it| self.named_paths.contains(&it))
+            !is_aliased || self.is_within_operand(path)
         });
         self.send_smallest(walk.candidates);
         Ok(())
@@ -238,11 +238,11 @@ impl WorkspacePlanner<'_> {
                 self.common.insert((PathUse::Visible, path.clone()));
             }
             let is_directory = file.file_type.is_dir();
-            let is_named = || path.ancestors().any(|it| self.named_paths.contains(&it));
+            let is_named = self.is_within_operand(&path);
             let is_withheld = budget.is_none()
-                || (!is_named() && self.selector.is_sent_on_demand(&path, is_directory))
+                || (!is_named && self.selector.is_sent_on_demand(&path, is_directory))
                 || (is_around_project
-                    && !is_named()
+                    && !is_named
                     && !self.working_directory.starts_with(&path)
                     && self.selector.is_hidden_or_git_ignored(&path, is_directory))
                 // An imported package counts as a named directory.
@@ -289,6 +289,12 @@ impl WorkspacePlanner<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether a line names a path, or a directory around it, other than to work there.
+    fn is_within_operand(&self, path: &WorkspacePath) -> bool {
+        path.ancestors()
+            .any(|it| self.named_paths.contains(&it) && !self.entered_directories.contains(&it))
     }
 
     fn is_listable(&mut self, directory: &WorkspacePath) -> bool {

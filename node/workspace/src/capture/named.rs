@@ -75,6 +75,12 @@ impl WorkspacePlanner<'_> {
             }
             return Ok(());
         }
+        if word.role == WordRole::WorkingDirectory {
+            let directory = self.resolve_after_cd(base, &text).map(|it| it.path);
+            let in_project = directory.filter(|it| self.selector.is_in_project(it));
+            self.entered_directories.extend(in_project);
+            return Ok(());
+        }
         if word.role == WordRole::Overwritten && !text.starts_with(b"/dev/") {
             self.truncated_file
                 .get_or_insert_with(|| String::from_utf8_lossy(&text).into_owned());

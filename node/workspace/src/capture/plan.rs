@@ -74,6 +74,9 @@ pub(super) struct WorkspacePlanner<'a> {
     pub named_inputs: BTreeSet<WorkspacePath>,
     /// The directories and system files that arguments name.
     pub named_paths: BTreeSet<WorkspacePath>,
+    /// The directories of the project in which commands work. As in the working directory, their
+    /// hidden and git-ignored files are sent on demand.
+    pub entered_directories: BTreeSet<WorkspacePath>,
     /// The shell scripts whose variables have been checked.
     pub checked_scripts: BTreeSet<WorkspacePath>,
     pub checked_templates: BTreeSet<WorkspacePath>,
@@ -133,6 +136,7 @@ impl<'a> WorkspacePlanner<'a> {
             caches: BTreeSet::new(),
             named_inputs: BTreeSet::new(),
             named_paths: BTreeSet::new(),
+            entered_directories: BTreeSet::new(),
             checked_scripts: BTreeSet::new(),
             checked_templates: BTreeSet::new(),
             tests_unsent_metadata: false,

@@ -10,6 +10,8 @@ use super::{
     is_listed,
 };
 
+/// Programs whose option `-C` takes the directory in which they work.
+const DIRECTORY_CHANGING_PROGRAMS: &str = "env git gmake go make ninja";
 /// The directories that are in every sandbox's `PATH`.
 pub(in crate::capture) const PATH_DIRECTORIES: [&str; 3] =
     ["/usr/local/bin/", "/usr/bin/", "/bin/"];
@@ -111,6 +113,11 @@ impl LineScanner<'_> {
                 .first()
                 .is_some_and(|it| it.eq_ignore_ascii_case(flag))
         };
+        if is_listed(name, DIRECTORY_CHANGING_PROGRAMS) {
+            for pair in arguments.windows(2).filter(|it| it[0].literal() == b"-C") {
+                self.record(pair[1].clone(), WordRole::WorkingDirectory);
+            }
+        }
         let mut role = WordRole::Argument;
         match name {
             "." | "source" | "alias" => {
@@ -293,6 +300,7 @@ impl LineScanner<'_> {
             return;
         };
         let path = target.literal();
+        self.record(target.clone(), WordRole::WorkingDirectory);
         self.record(target, WordRole::Argument);
         let previous = mem::replace(&mut self.previous_directory, self.directory.clone());
         self.directory = match path.as_slice() {

@@ -97,6 +97,8 @@ pub(super) enum WordRole {
     /// The script in `python3 SCRIPT`. Also recorded as an argument.
     InterpretedScript,
     Argument,
+    /// The operand of `cd`, or the value of `make -C`. Also recorded as an argument.
+    WorkingDirectory,
     /// The value of a variable. Like that of an option, it overrides no rule.
     Assigned,
     /// The directory of files that do not exist yet. It is writable, but its files are not named.
