@@ -2228,6 +2228,16 @@ class TestLaterRuns:
         run = machine.succeed(f"cd ~/{directory}; swarm run cat ::: notes")
         assert run.stdout == "public\n"
 
+    @pytest.mark.parametrize("command", ["gzip", "-X -j1 gzip", "sed -i s/secret/x/"])
+    @pytest.mark.variants_in_full
+    def test_ignore_file_among_all_files_keeps_its_patterns(self, machine, command):
+        machine.write({".swarmignore": "secret\n", "a": "1"})
+
+        run = machine.run(f"find . -type f | swarm run {command}")
+        assert_failed(run, "without other items")
+        assert machine.read(".swarmignore") == "secret\n"
+        machine.succeed(f"swarm run {command} ::: .swarmignore")
+
     @pytest.mark.parametrize("command", ["rm", "truncate -s0", "'echo !secret >>'"])
     def test_loss_of_a_named_ignore_files_patterns_is_reported(self, machine, command):
         machine.write({".swarmignore": "secret\n"})

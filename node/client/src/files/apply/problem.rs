@@ -196,8 +196,11 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::ReplacesDestination) => {
                 "use a command that leaves its working directory in place"
             }
-            ProblemKind::Refused(Refusal::GitHook | Refusal::IgnoreFile) => {
+            ProblemKind::Refused(Refusal::GitHook) => {
                 "if the change is intended, pass the path to the task as an argument"
+            }
+            ProblemKind::Refused(Refusal::IgnoreFile) => {
+                "if the change is intended, pass the path to the task as an argument, without other items"
             }
             ProblemKind::Refused(Refusal::InvalidIgnoreFile) => {
                 "repair that file, and run the command again"

@@ -454,6 +454,8 @@ impl ResultPolicy<'_> {
             .ancestors()
             .any(|it| self.is_granted(&it) && guarded_file(&it) == guarded_file(path));
         // Elsewhere, it is another file than the named one, and the job may be someone else's.
+        let is_named =
+            is_named && !(guard == GuardedFile::IgnoreFile && self.is_one_of_several_items(path));
         let is_intended = !self.is_redirected && (is_named || self.is_removed(&owner));
         let mut exists = |path| self.tree.status(path).is_ok_and(|it| it.is_some());
         let is_harmless = match guard {
@@ -531,6 +533,12 @@ impl ResultPolicy<'_> {
 
     fn is_granted(&self, path: &WorkspacePath) -> bool {
         self.task.writable.contains(path) || self.manifest.writable.contains(path)
+    }
+
+    /// Whether a path may be named only because `find` or a wildcard has matched it among others.
+    fn is_one_of_several_items(&self, path: &WorkspacePath) -> bool {
+        let is_named_by_all_tasks = self.manifest.writable.contains(path);
+        self.task.items.contains(path) && (self.task.items.len() > 1 || !is_named_by_all_tasks)
     }
 
     fn is_removed(&self, path: &WorkspacePath) -> bool {
