@@ -2214,6 +2214,15 @@ class TestLaterRuns:
         assert "infra/step" in listed
         assert "a.state" not in listed and "notes" not in listed
 
+    @pytest.mark.parametrize("items", ["d", "d e"])
+    def test_without_applies_inside_an_item(self, machine, items):
+        machine.write({"d/pay": "secret\n", "d/a": "public\n", "e/empty": ""})
+
+        run = machine.succeed(f"swarm run --without d/pay 'cat {{}}/*' ::: {items}")
+        assert run.stdout == "public\n"
+        machine.run(f"swarm run --without d/pay rm -r ::: {items}")
+        assert machine.read("d/pay") == "secret\n"
+
     @pytest.mark.parametrize("directory", [".aws", ".ssh/old", ".config"])
     def test_directory_of_secrets_is_no_project(self, machine, directory):
         machine.write(

@@ -449,7 +449,12 @@ fn omit(
     let named = of_tasks
         .chain(&manifest.named_inputs)
         .chain([&manifest.working_directory]);
-    let named = BTreeSet::from_iter(named);
+    // The files of a directory that is an item are sent without being named.
+    let items = BTreeSet::from_iter(tasks.iter().flat_map(|task| &task.items));
+    let named = BTreeSet::from_iter(named.filter(|path| {
+        let is_inside_item = path.ancestors().skip(1).any(|it| items.contains(&it));
+        !is_inside_item || items.contains(path) || **path == manifest.working_directory
+    }));
     let holds_named_path = |path: &WorkspacePath| {
         named
             .range::<&WorkspacePath, _>(path..)
@@ -466,6 +471,10 @@ fn omit(
     let of_tasks = tasks.iter_mut().map(|task| &mut task.entries);
     for entries in of_tasks.chain([&mut manifest.entries]) {
         entries.retain(|path, _| !is_within(path, &omitted));
+    }
+    let of_tasks = tasks.iter_mut().map(|task| &mut task.shared_inputs);
+    for inputs in of_tasks.chain([&mut manifest.named_inputs]) {
+        inputs.retain(|path| !is_within(path, &omitted));
     }
     manifest.without.extend(omitted);
 }
