@@ -1163,6 +1163,22 @@ class TestUndo:
         machine.succeed("cd d && swarm undo")
         assert set(machine.files()) == {"d/a", "d/b"}
 
+    @pytest.mark.parametrize(
+        "delivery",
+        [
+            "swarm submit job.toml --get out --force",
+            "swarm run --detach --once 'echo new > b'; swarm attach @last --to out",
+        ],
+    )
+    def test_undo_finds_a_delivery_to_a_subdirectory(self, machine, delivery):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new > a"]\n'
+        machine.write({"job.toml": job, "out/t/a": "old\n", "x": "1"})
+        machine.succeed("swarm run mv {} y ::: x")
+        before = machine.files()
+
+        machine.succeed(f"{delivery}; swarm undo")
+        assert machine.files() == before
+
     def test_undo_says_where_the_files_of_the_run_have_gone(self, machine):
         machine.write({"a": "text\n"})
         run = machine.succeed("swarm run --once cp a b && swarm undo")

@@ -59,6 +59,7 @@ impl ReplacedFiles {
             delivery: DeliveryRecord {
                 job,
                 directory,
+                started_in: DeliveryRecord::current_directory(),
                 is_directory_excluded: matches!(verdict, Ok(true)),
                 started_at: Some(now),
                 journal: to_workspace_path(&journal)?,

@@ -231,6 +231,7 @@ impl ChangeApplier {
         let delivery = DeliveryRecord {
             job: options.job.clone(),
             directory: directory.clone(),
+            started_in: DeliveryRecord::current_directory(),
             is_directory_excluded: matches!(is_excluded, Ok(true)),
             started_at: Some(journal.file_time_now()?),
             journal: journal_path,

@@ -20,7 +20,7 @@ use super::neighbors::NeighborStamps;
 use crate::files::apply::interruption_point;
 use crate::files::attributes::FileAttributes;
 use crate::files::frame;
-use crate::files::tree::FileStatus;
+use crate::files::tree::{FileStatus, to_workspace_path};
 
 const MAGIC: &[u8; 16] = b"swarm undo log 1";
 /// The log's name in a run's directory.
@@ -80,7 +80,11 @@ pub(in crate::files) struct DeliveryRecord {
     pub job: DeliveredJob,
     /// The working directory, or the directory that stands for it.
     pub directory: WorkspacePath,
-    /// Whether an ignore file kept that directory from the jobs that run outside it.
+    /// The current directory of the command that has made the delivery, unless that is `/`, as for
+    /// the helper of a Python program.
+    #[serde(default)]
+    pub started_in: Option<WorkspacePath>,
+    /// Whether an ignore file kept `directory` from the jobs that run outside it.
     #[serde(default)]
     pub is_directory_excluded: bool,
     /// A time before the delivery's first change.
@@ -96,6 +100,14 @@ pub(in crate::files) struct DeliveryRecord {
     /// Whether the run's earlier records were deleted with the trash.
     #[serde(default)]
     pub follows_deleted_log: bool,
+}
+
+impl DeliveryRecord {
+    /// The value of [`Self::started_in`] for this process.
+    pub(in crate::files) fn current_directory() -> Option<WorkspacePath> {
+        let directory = to_workspace_path(&std::env::current_dir().ok()?).ok()?;
+        Some(directory).filter(|it| !it.is_root())
+    }
 }
 
 /// The ids by which `swarm undo` finds a job without asking a node.
