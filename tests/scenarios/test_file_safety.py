@@ -364,6 +364,12 @@ class TestUndo:
         machine.run("swarm undo --force first")
         assert machine.read("log") == "" and "out" not in machine.files()
 
+    def test_input_that_the_run_has_cut_through_a_link_is_not_gone(self, machine):
+        machine.write({"a": "original\n"})
+        machine.succeed("ln a b; swarm run --once 'cp b c; : > a'; swarm undo")
+
+        assert machine.files() == {"a": "original\n", "b": "original\n"}
+
     @pytest.mark.full
     def test_result_goes_although_its_script_is_gone(self, machine):
         machine.write({"a": "1", "step.sh": "cp $1 out"})

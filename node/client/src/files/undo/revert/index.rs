@@ -1,6 +1,8 @@
 //! What the steps of an undo need to know about the other records of its log.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::IGNORE_FILE_NAME;
@@ -127,13 +129,24 @@ impl<'a> UndoLogIndex<'a> {
     pub(super) fn missing_inputs(&self) -> HashMap<TaskResultId, &'a WorkspacePath> {
         let is_missing = |input: &&LoggedInput| {
             let file = as_std_path(&input.path).symlink_metadata().ok();
-            let is_changed_by_run = self.changed_paths.contains(&input.path);
-            file.is_none_or(|it| it.len() < input.len.div_ceil(2)) && !is_changed_by_run
+            let is_cut = |it: Metadata| {
+                it.len() < input.len.div_ceil(2) && !self.has_changed_other_name(&it)
+            };
+            !self.changed_paths.contains(&input.path) && file.is_none_or(is_cut)
         };
         let find_missing = |(task, inputs): (&TaskResultId, &&'a [LoggedInput])| {
             Some((*task, &inputs.iter().find(is_missing)?.path))
         };
         self.inputs.iter().filter_map(find_missing).collect()
+    }
+
+    /// Whether the run has changed one of the hard links of a file.
+    fn has_changed_other_name(&self, file: &Metadata) -> bool {
+        let is_same_file = |path: &&WorkspacePath| {
+            let other = as_std_path(path).symlink_metadata();
+            other.is_ok_and(|it| (it.dev(), it.ino()) == (file.dev(), file.ino()))
+        };
+        file.nlink() > 1 && self.changed_paths.iter().any(is_same_file)
     }
 
     /// The identity of a file that the run has found or left at `path`.
