@@ -453,9 +453,9 @@ impl ResultPolicy<'_> {
         let is_named = path
             .ancestors()
             .any(|it| self.is_granted(&it) && guarded_file(&it) == guarded_file(path));
+        let is_incidental = guard == GuardedFile::IgnoreFile && self.is_one_of_several_items(path);
+        let is_named = is_named && !is_incidental;
         // Elsewhere, it is another file than the named one, and the job may be someone else's.
-        let is_named =
-            is_named && !(guard == GuardedFile::IgnoreFile && self.is_one_of_several_items(path));
         let is_intended = !self.is_redirected && (is_named || self.is_removed(&owner));
         let mut exists = |path| self.tree.status(path).is_ok_and(|it| it.is_some());
         let is_harmless = match guard {
