@@ -60,7 +60,7 @@ class Executor(futures.Executor):
         resources: Other resources that each call reserves.
         where: Conditions that a node must meet.
         include: Files and directories to send in addition to the detected ones.
-        exclude: Patterns for files to send only if a call names them.
+        exclude: Patterns for files to send only if they are arguments.
         without: Paths of this machine that calls need not find.
         import_main: Have workers import your script if it has an ``if __name__ == "__main__"``
             block, as with `spawn`. Otherwise they get its functions by value.

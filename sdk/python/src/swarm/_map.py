@@ -91,7 +91,7 @@ def map(
             like the ``where`` of a job file.
         include: Files and directories to send, besides those that the calls name and the
             small files of the working directory.
-        exclude: Patterns, as in ``.gitignore``, for files to send only if a call names them.
+        exclude: Patterns, as in ``.gitignore``, for files to send only if they are arguments.
         without: Paths of this machine that calls need not find.
         import_main: Have workers import your script if it has an ``if __name__ == "__main__"``
             block, as with `spawn`. Otherwise they get its functions by value.
