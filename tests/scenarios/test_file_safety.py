@@ -1172,18 +1172,48 @@ class TestUndo:
     @pytest.mark.parametrize(
         "delivery",
         [
+            "swarm submit job.toml --get new/results",
             "swarm submit job.toml --get out --force",
+            "swarm submit job.toml --get ../results",
+            "swarm submit volunteers.toml --get results",
+            "swarm blob get $(swarm -o id blob put y) copy",
             "swarm run --detach --once 'echo new > b'; swarm attach @last --to out",
+            "swarm run --detach --once 'echo new > b'; swarm get @last ../new/results",
         ],
     )
-    def test_undo_finds_a_delivery_to_a_subdirectory(self, machine, delivery):
-        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new > a"]\n'
-        machine.write({"job.toml": job, "out/t/a": "old\n", "x": "1"})
+    def test_undo_reverses_a_delivery_to_any_destination(self, machine, delivery):
+        task = '[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
+        machine.write(
+            {
+                "job.toml": f'name = "j"\n{task}',
+                "volunteers.toml": f'name = "j"\nvolunteers = true\n{task}'
+                + 'outputs = ["a"]\n',
+                "out/t/a": "old\n",
+                "x": "1",
+            }
+        )
         machine.succeed("swarm run mv {} y ::: x")
-        before = machine.files()
+        listing = "ls ..; find . -printf '%p %s %T@\\n' | sort"
+        before = machine.succeed(listing).stdout
 
-        machine.succeed(f"{delivery}; swarm undo")
-        assert machine.files() == before
+        machine.succeed(f"{delivery} && swarm undo")
+        assert machine.succeed(listing).stdout == before
+
+    def test_undo_of_a_download_keeps_an_edited_file(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
+        machine.write({"job.toml": job})
+        machine.succeed("swarm submit job.toml --get out && echo edit >> out/t/a")
+
+        assert_failed(machine.run("swarm undo"), "out/t/a")
+        assert machine.files("out") == {"t/a": "new\nedit\n"}
+
+    def test_download_adds_files_although_its_log_cannot_be_written(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new > a.txt"]\n'
+        machine.write({"job.toml": job, "../.local/state/swarm/trash": "a file"})
+
+        run = machine.succeed("swarm submit job.toml --get out")
+        assert "`swarm undo` may not know" in run.stderr
+        assert machine.read("out/t/a.txt") == "new\n"
 
     def test_undo_says_where_the_files_of_the_run_have_gone(self, machine):
         machine.write({"a": "text\n"})

@@ -158,7 +158,7 @@ fn choose_destination(
     Ok(match below(Path::new(&directory.0))? {
         // A process that attaches in the job's own directory continues the submitter's delivery.
         Destination::Below(directory)
-            if directory.as_os_str().as_bytes() == manifest.working_directory.as_bytes() =>
+            if directory.path.as_os_str().as_bytes() == manifest.working_directory.as_bytes() =>
         {
             Destination::InPlace
         }

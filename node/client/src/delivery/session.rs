@@ -213,10 +213,10 @@ impl DeliverySession<'_> {
         let mut interrupts = InterruptReceiver(interrupts);
         let attach_command = match &destination {
             Destination::InPlace => format!("swarm attach {}", self.id),
-            Destination::Below(path) => format!(
+            Destination::Below(directory) => format!(
                 "swarm attach {} --to {}",
                 self.id,
-                shell_word(&path.to_string_lossy())
+                shell_word(&directory.path.to_string_lossy())
             ),
         };
         let downloader = &ResultDownloader::new(self.client);

@@ -178,7 +178,7 @@ impl LocalRunState {
         let name = match &destination {
             Destination::InPlace => self.run_key.clone(),
             Destination::Below(directory) => {
-                let path = directory.as_os_str().as_bytes();
+                let path = directory.path.as_os_str().as_bytes();
                 Hash::of(&[self.run_key.as_bytes(), path].concat()).to_hex()
             }
         };

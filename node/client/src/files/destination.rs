@@ -6,24 +6,45 @@ use std::{env, fs, io};
 use swarm_api::display::sanitize;
 use swarm_workspace::selector::{FileSelector, links_on_the_way};
 
+use super::trash::CreatedDirectories;
 use super::tree::to_workspace_path;
 
-/// Creates the directory if it is missing, and returns its canonical path.
+/// A directory that receives results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DestinationDirectory {
+    pub path: PathBuf,
+    /// What had to be created for it, and is removed again by an undo.
+    pub(super) created: Option<CreatedDirectories>,
+}
+
+impl From<PathBuf> for DestinationDirectory {
+    fn from(path: PathBuf) -> Self {
+        Self {
+            path,
+            created: None,
+        }
+    }
+}
+
+/// Creates the directory if it is missing, and returns it with its canonical path.
 ///
 /// # Errors
 ///
 /// If it cannot be created, or [`resolve_destination`] refuses it.
-pub(crate) fn create_destination(path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn create_destination(path: &Path) -> io::Result<DestinationDirectory> {
     let absolute = std::path::absolute(path)?;
+    let mut created = None;
     if let Some(existing) = absolute.ancestors().find(|it| it.exists()) {
         let missing = absolute.strip_prefix(existing).map_err(io::Error::other)?;
-        check_links(
-            &absolute,
-            &join_lexically(existing.canonicalize()?, missing),
-        )?;
+        let location = join_lexically(existing.canonicalize()?, missing);
+        check_links(&absolute, &location)?;
+        created = CreatedDirectories::before_creating(&to_workspace_path(&location)?);
     }
     fs::create_dir_all(path)?;
-    resolve_destination(path)
+    Ok(DestinationDirectory {
+        path: resolve_destination(path)?,
+        created,
+    })
 }
 
 /// Returns the canonical path of an existing directory.

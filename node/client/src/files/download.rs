@@ -36,18 +36,18 @@ use super::compound::{
     database_of_journal, is_database, is_hot_journal, is_repository, journals_of,
     names_super_journal,
 };
-use super::destination::{create_destination, resolve_destination};
+use super::destination::{DestinationDirectory, create_destination, resolve_destination};
+pub(crate) use super::download_log::DownloadRun;
+use super::download_log::{DownloadLog, DownloadedFile};
 use super::installations::{
     directory_claimed_by, environment_extended_by, environment_marked_by, installation_around,
     package_marked_by,
 };
 use super::on_demand::OnDemandKeeper;
-use super::replaced::{DownloadedFile, ReplacedFiles};
-use super::trash::DeliveredJob;
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct DownloadDir {
     /// Has the directory open, so that files follow it if it is renamed.
     tree: FileTree,
@@ -63,62 +63,66 @@ pub(crate) struct DownloadDir {
     client_directories: Arc<[WorkspacePath]>,
     /// The devices and inodes of the files to which ignore files elsewhere link.
     linked_rules: Arc<HashSet<(u64, u64)>>,
-    /// Set if existing files may be replaced.
-    replaced_files: Option<Arc<Mutex<ReplacedFiles>>>,
+    log: Option<Arc<Mutex<DownloadLog>>>,
 }
 
 impl DownloadDir {
     /// Opens the directory, creating it if needed. Symbolic links in `path` itself are followed,
-    /// with the exceptions of [`resolve_destination`].
-    pub(crate) fn open(path: &Path) -> Result<Self, ApiError> {
-        create_destination(path).map_err(|error| write_error(path, &error))?;
-        Self::open_existing(path)
+    /// with the exceptions of [`resolve_destination`]. Without a `run`, no file can be replaced.
+    pub(crate) fn open(path: &Path, run: Option<DownloadRun>) -> Result<Self, ApiError> {
+        let opened = create_destination(path).and_then(|it| Self::new(path, it, run));
+        opened.map_err(|error| write_error(path, &error))
     }
 
     /// Like [`Self::open`], but fails if the directory does not exist.
-    pub(crate) fn open_existing(path: &Path) -> Result<Self, ApiError> {
-        let open = || {
-            let canonical = resolve_destination(path)?.into_os_string().into_vec();
-            let root = WorkspacePath::new(canonical).map_err(io::Error::other)?;
-            let mut tree = FileTree::default();
-            tree.directory(&root)?;
-            let is_empty = tree.list(&root).is_ok_and(|it| it.is_empty());
-            let new_directories = HashSet::from_iter(is_empty.then(|| root.clone()));
-            let mut client_directories = [state_locations(), cache_locations()].concat();
-            client_directories.retain(|it| it.starts_with(&root));
-            let links = linked_ignore_files();
-            let linked_rules = links.iter().flat_map(|it| identities_behind(it));
-            Ok(Self {
-                linked_rules: Arc::new(linked_rules.collect()),
-                new_directories: Arc::new(Mutex::new(new_directories)),
-                recorded_directories: Arc::default(),
-                downloaded_files: Arc::default(),
-                client_directories: client_directories.into(),
-                replaced_files: None,
-                tree,
-                root,
-                path: path.into(),
-            })
-        };
-        open().map_err(|error| write_error(path, &error))
+    pub(crate) fn open_existing(path: &Path, run: Option<DownloadRun>) -> Result<Self, ApiError> {
+        let opened = resolve_destination(path).and_then(|it| Self::new(path, it.into(), run));
+        opened.map_err(|error| write_error(path, &error))
     }
 
-    /// Lets the files of `job` replace existing ones, which go to the trash at `trash_root`.
-    pub(crate) fn replacing(
-        mut self,
-        job: DeliveredJob,
-        trash_root: PathBuf,
-    ) -> Result<Self, ApiError> {
-        let replaced = ReplacedFiles::new(trash_root, job, self.root.clone());
-        let replaced = replaced.map_err(|error| write_error(&self.path, &error))?;
-        self.replaced_files = Some(Arc::new(Mutex::new(replaced)));
-        Ok(self)
+    fn new(
+        path: &Path,
+        destination: DestinationDirectory,
+        run: Option<DownloadRun>,
+    ) -> io::Result<Self> {
+        let canonical = destination.path.into_os_string().into_vec();
+        let root = WorkspacePath::new(canonical).map_err(io::Error::other)?;
+        let mut tree = FileTree::default();
+        tree.directory(&root)?;
+        let is_empty = tree.list(&root).is_ok_and(|it| it.is_empty());
+        let new_directories = HashSet::from_iter(is_empty.then(|| root.clone()));
+        let mut client_directories = [state_locations(), cache_locations()].concat();
+        client_directories.retain(|it| it.starts_with(&root));
+        let links = linked_ignore_files();
+        let linked_rules = links.iter().flat_map(|it| identities_behind(it));
+        let log = run.map(|run| DownloadLog::new(run, root.clone(), destination.created));
+        Ok(Self {
+            linked_rules: Arc::new(linked_rules.collect()),
+            new_directories: Arc::new(Mutex::new(new_directories)),
+            recorded_directories: Arc::default(),
+            downloaded_files: Arc::default(),
+            client_directories: client_directories.into(),
+            log: log.transpose()?.map(|it| Arc::new(Mutex::new(it))),
+            tree,
+            root,
+            path: path.into(),
+        })
     }
 
-    /// The warnings about the earlier runs that have given way in the trash.
-    pub(crate) fn take_warnings(&self) -> Vec<String> {
-        let replaced = self.replaced_files.as_ref();
-        replaced.map_or_else(Vec::new, |it| it.lock().take_warnings())
+    /// Ends the download, and returns its warnings.
+    pub(crate) fn finish(&self) -> Vec<String> {
+        self.log
+            .as_ref()
+            .map_or_else(Vec::new, |it| it.lock().finish())
+    }
+
+    /// Writes a new file with the client's own `content`.
+    pub(crate) fn add_file(&self, name: &str, content: &[u8]) -> Result<(), ApiError> {
+        let target = self.target(name, Hash::of(content), content.len() as u64);
+        let (part, _) = target.open_partial()?;
+        let written = part.write_all_at(content, 0);
+        written.map_err(|error| target.write_error(&error))?;
+        target.finish(&part, false, false)
     }
 
     /// The directory's path as the user specified it.
@@ -146,7 +150,7 @@ impl DownloadDir {
 }
 
 /// The destination of one downloaded file, with its expected hash and length.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct DownloadTarget {
     directory: DownloadDir,
     relative_path: PathBuf,
@@ -211,6 +215,9 @@ impl DownloadTarget {
             refuse_dangling_ignore_file(&path)?;
             self.create_parents(&mut tree, &partial)?;
             self.refuse_symlink(&mut tree, &partial)?;
+            if let Some((log, parent)) = self.directory.log.as_ref().zip(partial.parent()) {
+                log.lock().before_partial_file(&mut tree, &parent);
+            }
             // An interrupted exchange has left a link to the replaced file there.
             if tree.status(&partial)?.is_some_and(|it| it.links > 1) {
                 tree.remove_file(&partial)?;
@@ -287,7 +294,7 @@ impl DownloadTarget {
             }
             self.record_for_later_jobs(&path, mode & 0o111 != 0)?;
             self.note_downloaded();
-            let Some(replaced_files) = &self.directory.replaced_files else {
+            let Some(log) = &self.directory.log else {
                 return self.tree().rename(&partial, &path);
             };
             let file = DownloadedFile {
@@ -297,7 +304,7 @@ impl DownloadTarget {
                 replaces: old,
                 outdated_journals,
             };
-            replaced_files.lock().place(&mut self.tree(), &file)
+            log.lock().place(&mut self.tree(), &file)
         };
         finish().map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => self.conflict_error(),
@@ -420,6 +427,11 @@ impl DownloadTarget {
         let parents = Vec::from_iter(path.ancestors().skip(1).take_while(|it| it != root));
         for parent in parents.iter().rev() {
             let mut new_directories = self.directory.new_directories.lock();
+            if let Some(log) = &self.directory.log
+                && tree.status(parent)?.is_none()
+            {
+                log.lock().before_new_directory(tree, parent);
+            }
             match tree.create_directory(parent, 0o777) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
@@ -501,7 +513,7 @@ impl DownloadTarget {
                 journals.push((journal, status));
             }
         }
-        let may_replace = replace && self.directory.replaced_files.is_some();
+        let may_replace = replace && self.directory.log.is_some();
         match journals.first() {
             Some((first, _)) if !may_replace => Err(io::Error::other(format!(
                 "as a database, it would take the existing `{first}` for its journal"
@@ -638,25 +650,21 @@ mod tests {
 
     use super::*;
     use crate::files::fixture::run_until_point;
+    use crate::files::trash::DeliveredJob;
     use crate::files::undo::{UndoRequest, undo};
 
     impl DownloadDir {
-        fn with_trash(&self, trash: &Path) -> Self {
+        fn with_trash(path: &Path, trash: &Path) -> Self {
             let job = DeliveredJob {
                 id: "job".to_owned(),
                 full_id: "job".to_owned(),
                 first_id: None,
             };
-            self.clone().replacing(job, trash.to_owned()).unwrap()
+            let trash_root = trash.to_owned();
+            Self::open(path, Some(DownloadRun { job, trash_root })).unwrap()
         }
 
         fn put(&self, path: &str, bytes: &[u8], replace: bool) -> Result<(), ApiError> {
-            let state = tempfile::tempdir().unwrap();
-            self.with_trash(&state.path().join("trash"))
-                .download(path, bytes, replace)
-        }
-
-        fn download(&self, path: &str, bytes: &[u8], replace: bool) -> Result<(), ApiError> {
             let target = self.target(path, Hash::of(bytes), bytes.len() as u64);
             if target.is_up_to_date(replace)? {
                 return Ok(());
@@ -668,10 +676,19 @@ mod tests {
         }
     }
 
+    /// Also returns the directory that has the trash.
+    fn open(path: &Path) -> (DownloadDir, tempfile::TempDir) {
+        let state = tempfile::tempdir().unwrap();
+        (
+            DownloadDir::with_trash(path, &state.path().join("trash")),
+            state,
+        )
+    }
+
     #[test]
     fn paths_cannot_escape_the_directory() {
         let root = tempfile::tempdir().unwrap();
-        let download_dir = DownloadDir::open(&root.path().join("dest")).unwrap();
+        let (download_dir, _state) = open(&root.path().join("dest"));
         for name in ["../x", "a/../../x", "/etc/passwd", "", "a/..", ".", "a\0b"] {
             assert!(download_dir.put(name, b"x", true).is_err(), "{name:?}");
         }
@@ -691,7 +708,7 @@ mod tests {
         symlink(elsewhere.path(), root.path().join("tile")).unwrap();
         symlink(elsewhere.path().join("file"), root.path().join("file")).unwrap();
         symlink(elsewhere.path().join("new"), root.path().join("new")).unwrap();
-        let download_dir = DownloadDir::open(root.path()).unwrap();
+        let (download_dir, _state) = open(root.path());
         assert_eq!(
             download_dir.put("tile/x", b"x", true).unwrap_err().code,
             ErrorCode::Failed
@@ -725,7 +742,7 @@ mod tests {
         fs::create_dir_all(&hooks).unwrap();
         fs::create_dir(root.path().join("task")).unwrap();
         symlink("../.git/hooks", root.path().join("task/sub")).unwrap();
-        let download_dir = DownloadDir::open(root.path()).unwrap();
+        let (download_dir, _state) = open(root.path());
         symlink(
             ".git/hooks/part",
             root.path()
@@ -747,7 +764,7 @@ mod tests {
         for target in ["rules", "new/rules"] {
             let root = tempfile::tempdir().unwrap();
             symlink(target, root.path().join(IGNORE_FILE_NAME)).unwrap();
-            let download_dir = DownloadDir::open(root.path()).unwrap();
+            let (download_dir, _state) = open(root.path());
 
             let failure = download_dir.put(target, b"\n", false).unwrap_err();
             assert!(format!("{failure:?}").contains("dangling"), "{failure:?}");
@@ -758,7 +775,7 @@ mod tests {
     #[test]
     fn writes_follow_a_renamed_directory() {
         let root = tempfile::tempdir().unwrap();
-        let download_dir = DownloadDir::open(&root.path().join("dest")).unwrap();
+        let (download_dir, _state) = open(&root.path().join("dest"));
         fs::rename(root.path().join("dest"), root.path().join("moved")).unwrap();
         symlink("/", root.path().join("dest")).unwrap();
         download_dir.put("sub/file", b"x", false).unwrap();
@@ -768,7 +785,7 @@ mod tests {
     #[test]
     fn interrupted_download_resumes() {
         let root = tempfile::tempdir().unwrap();
-        let download_dir = DownloadDir::open(root.path()).unwrap();
+        let (download_dir, _state) = open(root.path());
         let hash = Hash::of(b"hello world");
         let target = download_dir.target("a", hash, 11);
         target
@@ -821,10 +838,10 @@ mod tests {
                 fs::write(directory.join(name), content).unwrap();
             }
 
-            let download_dir = DownloadDir::open(&directory).unwrap().with_trash(&trash);
+            let download_dir = DownloadDir::with_trash(&directory, &trash);
             let has_finished = run_until_point(points, move || {
                 for (name, content) in version("newer") {
-                    download_dir.download(name, &content, true).unwrap();
+                    download_dir.put(name, &content, true).unwrap();
                 }
             });
             let _nothing_is_logged_at_first = undo(&UndoRequest {
@@ -849,7 +866,7 @@ mod tests {
     #[test]
     fn replaced_file_keeps_its_permissions() {
         let root = tempfile::tempdir().unwrap();
-        let download_dir = DownloadDir::open(root.path()).unwrap();
+        let (download_dir, _state) = open(root.path());
         fs::write(root.path().join("secret"), "old").unwrap();
         fs::set_permissions(root.path().join("secret"), PermissionsExt::from_mode(0o600)).unwrap();
         download_dir.put("secret", b"new", true).unwrap();
@@ -866,7 +883,7 @@ mod tests {
     #[test]
     fn existing_file_is_compared_by_content() {
         let root = tempfile::tempdir().unwrap();
-        let download_dir = DownloadDir::open(root.path()).unwrap();
+        let (download_dir, _state) = open(root.path());
         download_dir.put("a", b"x", false).unwrap();
         let is_there = |bytes: &[u8]| {
             download_dir

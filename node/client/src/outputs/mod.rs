@@ -37,11 +37,11 @@ use swarm_protocol::{BlobRef, Hash, TaskOutputFilePath};
 use tokio::io::AsyncWriteExt;
 
 pub use self::volunteers::check_new_directory;
-use self::volunteers::claim_directory;
+use self::volunteers::{claim_directory, is_directory_of};
 use crate::SwarmClient;
 use crate::blocking::blocking;
 use crate::delivery::{download_changes, trash_directory};
-use crate::files::download::{DownloadDir, DownloadTarget};
+use crate::files::download::{DownloadDir, DownloadRun, DownloadTarget};
 use crate::files::trash::DeliveredJob;
 use crate::frontend::{Frontend, TransferProgress};
 use crate::selector::{JobOrTaskSelector, TaskSelection, stage_at, task_name};
@@ -107,12 +107,14 @@ pub async fn download_files(
     } else if let Some(prefix) = destination.to_str().filter(|it| it.contains("://")) {
         summary.items = bucket::upload_outputs(client, tree, request, prefix, lost).await?;
     } else {
-        if job.volunteers {
-            claim_directory(destination, &job.item)?;
+        let needs_claim = job.volunteers && !is_directory_of(destination, &job.item);
+        if needs_claim {
+            check_new_directory(destination)?;
         }
-        let mut directory = DownloadDir::open(destination)?;
-        if replace {
-            directory = keeping_originals(directory, &job.item.id, &job.item.job)?;
+        let run = download_run(client, &job.item.id, &job.item.job, replace)?;
+        let directory = DownloadDir::open(destination, run)?;
+        if needs_claim {
+            claim_directory(&directory, &job.item)?;
         }
         let downloader = OutputDownloader {
             directory: directory.clone(),
@@ -120,7 +122,7 @@ pub async fn download_files(
         };
         let files = list_outputs(client, tree, selector, include, lost).await?;
         let items = downloader.download_files(client, files, lost).await;
-        report_evictions(client, &directory);
+        finish_download(client, &directory);
         summary.items = items?;
     }
     Ok(summary)
@@ -134,11 +136,14 @@ pub async fn download_blob(
     replace: bool,
 ) -> Result<(), ApiError> {
     let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
-    let mut directory = DownloadDir::open_existing(parent.unwrap_or(Path::new(".")))?;
-    if replace {
-        let hash = blob.hash.to_hex();
-        directory = keeping_originals(directory, &format!("blob-{}", short_hex(&hash)), &hash)?;
-    }
+    let hash = blob.hash.to_hex();
+    let run = download_run(
+        client,
+        &format!("blob-{}", short_hex(&hash)),
+        &hash,
+        replace,
+    )?;
+    let directory = DownloadDir::open_existing(parent.unwrap_or(Path::new(".")), run)?;
     let target = directory.target(path.file_name().unwrap_or_default(), blob.hash, blob.len);
     let file = OutputFileToDownload {
         path: String::new(),
@@ -150,26 +155,38 @@ pub async fn download_blob(
     };
     let transfer = client.frontend.start_transfer(1, blob.len);
     let downloaded = download_file(client, &file, target, replace, &*transfer).await;
-    report_evictions(client, &directory);
+    finish_download(client, &directory);
     downloaded.map(drop)
 }
 
-/// Lets a download replace files, which `swarm undo` then restores under the job's short and full id.
-fn keeping_originals(
-    directory: DownloadDir,
+/// Lets `swarm undo` find a download by the job's short and full id. Only one that may `replace` files
+/// fails without a state directory.
+fn download_run(
+    client: &SwarmClient,
     id: &str,
     full_id: &str,
-) -> Result<DownloadDir, ApiError> {
+    replace: bool,
+) -> Result<Option<DownloadRun>, ApiError> {
     let job = DeliveredJob {
         id: id.to_owned(),
         full_id: full_id.to_owned(),
         first_id: None,
     };
-    directory.replacing(job, trash_directory()?)
+    match trash_directory() {
+        Ok(trash_root) => Ok(Some(DownloadRun { job, trash_root })),
+        Err(error) if replace => Err(error),
+        Err(error) => {
+            client.frontend.warn(format!(
+                "`swarm undo` will not know of this download: {}",
+                error.message
+            ));
+            Ok(None)
+        }
+    }
 }
 
-fn report_evictions(client: &SwarmClient, directory: &DownloadDir) {
-    for warning in directory.take_warnings() {
+fn finish_download(client: &SwarmClient, directory: &DownloadDir) {
+    for warning in directory.finish() {
         client.frontend.warn(warning);
     }
 }
@@ -409,7 +426,6 @@ fn matches_glob(pattern: &glob::Pattern, path: &str) -> bool {
 }
 
 /// Downloads task outputs into a local directory.
-#[derive(Debug)]
 struct OutputDownloader {
     directory: DownloadDir,
     replace: bool,

@@ -7,8 +7,7 @@ use std::{fs, io};
 use swarm_api::view::JobListEntry;
 use swarm_api::{ApiError, ErrorCode};
 
-use crate::files::destination::create_destination;
-use crate::files::download::write_error;
+use crate::files::download::DownloadDir;
 
 /// The file that names the job to which a directory belongs. It is hidden, so no output can forge it.
 const OWNER_FILE: &str = ".swarm-job";
@@ -30,13 +29,16 @@ pub fn check_new_directory(path: &Path) -> Result<(), ApiError> {
     }
 }
 
-/// Makes a directory that of `job`, unless it is already.
-pub(super) fn claim_directory(path: &Path, job: &JobListEntry) -> Result<(), ApiError> {
-    let (owner_file, owner) = (path.join(OWNER_FILE), format!("{}\n", job.job));
-    if fs::read_to_string(&owner_file).is_ok_and(|recorded| recorded == owner) {
-        return Ok(());
-    }
-    check_new_directory(path)?;
-    let claimed = create_destination(path).and_then(|_| fs::write(&owner_file, owner));
-    claimed.map_err(|error| write_error(path, &error))
+/// Whether `job` has claimed a directory.
+pub(super) fn is_directory_of(path: &Path, job: &JobListEntry) -> bool {
+    fs::read_to_string(path.join(OWNER_FILE)).is_ok_and(|recorded| recorded == owner_line(job))
+}
+
+/// Makes a [new directory](check_new_directory) that of `job`.
+pub(super) fn claim_directory(directory: &DownloadDir, job: &JobListEntry) -> Result<(), ApiError> {
+    directory.add_file(OWNER_FILE, owner_line(job).as_bytes())
+}
+
+fn owner_line(job: &JobListEntry) -> String {
+    format!("{}\n", job.job)
 }

@@ -10,6 +10,7 @@ use swarm_workspace::selector::{APPENDED_INFIX, CONFLICT_INFIX};
 
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::{ApplyError, Destination};
+use crate::files::destination::DestinationDirectory;
 use crate::files::tree::to_workspace_path;
 
 /// The longest file name that common file systems accept, in bytes.
@@ -30,7 +31,7 @@ impl DestinationLayout {
     ) -> Result<Self, ApplyError> {
         let root = match destination {
             Destination::InPlace => None,
-            Destination::Below(path) => {
+            Destination::Below(DestinationDirectory { path, .. }) => {
                 Some(create_root(path).map_err(|source| ApplyError::Destination {
                     path: path.clone(),
                     source,

@@ -75,6 +75,7 @@ pub(crate) use self::unsent_state::{UnsentStateMonitor, has_new_file, removed_pa
 use self::variables::WithheldVariableMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;
+use super::destination::DestinationDirectory;
 use super::installations::environment_marked_by;
 use super::trash::budget::Eviction;
 use super::trash::log::DeliveryRecord;
@@ -88,7 +89,7 @@ pub enum Destination {
     InPlace,
     /// Below a directory, which stands for the working directory and is created if necessary. Other
     /// paths go into [a subdirectory](ApplySummary::outside).
-    Below(PathBuf),
+    Below(DestinationDirectory),
 }
 
 /// The settings of a [`ChangeApplier`].
@@ -240,6 +241,13 @@ impl ChangeApplier {
             follows_deleted_log,
         };
         trash.lock().begin_batch(&delivery);
+        if let Destination::Below(DestinationDirectory {
+            created: Some(created),
+            ..
+        }) = &options.destination
+        {
+            trash.lock().adopt_destination(created.clone());
+        }
         let trash_root = trash.lock().main_root().to_owned();
         let state_directory = trash_root.parent().unwrap_or(&trash_root);
         let mut applier = Self {

@@ -404,7 +404,7 @@ fn another_machine_gets_the_same_files_from_downloaded_originals() {
     let mut run = TestRun::new().sent("d/log", "0").sent("x", "1");
     run.task.writable.insert(run.path("../named"));
     let elsewhere = run.root.join("elsewhere");
-    run.destination = Destination::Below(elsewhere.clone());
+    run.destination = Destination::Below(elsewhere.clone().into());
     let result = run.result(0).append("d/log", "a").remove("x");
     let result = result.link("y", "x").write("../named", "n");
 
@@ -420,7 +420,7 @@ fn another_machine_gets_the_same_files_from_downloaded_originals() {
     assert_eq!(run.files(), ["d/log=0", "x=1"]);
 
     drop(applier);
-    run.destination = Destination::Below(run.root.join("without-originals"));
+    run.destination = Destination::Below(run.root.join("without-originals").into());
     let result = run.result(0).append("d/log", "a").link("y", "x");
     assert_eq!(run.apply(&[&result]).len(), 2);
 }
@@ -530,7 +530,7 @@ fn destination_is_never_replaced_and_nothing_is_written_beside_it() {
         let mut run = TestRun::new();
         let parent = run.root.join("parent");
         let destination = parent.join("destination");
-        run.destination = Destination::Below(destination.clone());
+        run.destination = Destination::Below(destination.clone().into());
         let start = |index| TestResult {
             subdirectory: subdirectory.map(str::to_owned),
             ..run.result(index)

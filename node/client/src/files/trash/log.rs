@@ -31,16 +31,7 @@ pub(in crate::files) enum UndoRecord {
     /// The run delivers this job.
     Delivery(DeliveryRecord),
     /// A directory before the run first changed it or its entries.
-    Directory {
-        path: WorkspacePath,
-        modified: FileTime,
-        /// See [`hash_names`](super::hash_names).
-        names: Hash,
-        #[serde(default)]
-        inode: Option<u64>,
-        #[serde(default)]
-        is_mount_point: bool,
-    },
+    Directory(DirectoryState),
     /// A change that may or may not have been made.
     Change {
         task: TaskResultId,
@@ -64,6 +55,19 @@ pub(in crate::files) enum UndoRecord {
     },
     /// The time of the last record of a batch. Later jobs and undos advance the log's own time.
     BatchEnd(FileTime),
+}
+
+/// What an undo needs to recognize a directory, and to give it its former time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::files) struct DirectoryState {
+    pub path: WorkspacePath,
+    pub modified: FileTime,
+    /// See [`hash_names`](super::hash_names).
+    pub names: Hash,
+    #[serde(default)]
+    pub inode: Option<u64>,
+    #[serde(default)]
+    pub is_mount_point: bool,
 }
 
 /// A file or directory that a task has used.
@@ -125,6 +129,11 @@ pub struct DeliveredJob {
 /// Tells the changes of one task's result from those of all others in the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(in crate::files) struct TaskResultId(pub u64);
+
+impl TaskResultId {
+    /// Stands for the client, whose own changes belong to no task.
+    pub(in crate::files) const CLIENT: Self = Self(0);
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::files) enum RecordedChange {

@@ -31,7 +31,8 @@ use walkdir::WalkDir;
 use self::budget::{Eviction, TrashBudget};
 pub use self::log::DeliveredJob;
 use self::log::{
-    DeliveryRecord, LogEntry, LoggedInput, RecordedChange, TaskResultId, UndoLog, UndoRecord,
+    DeliveryRecord, DirectoryState, LogEntry, LoggedInput, RecordedChange, TaskResultId, UndoLog,
+    UndoRecord,
 };
 use self::neighbors::NeighborStamps;
 use self::roots::{
@@ -57,6 +58,8 @@ pub struct RunTrash {
     has_lost_log: bool,
     /// The delivery to which the following changes belong, unless the log has it already.
     unlogged_delivery: Option<DeliveryRecord>,
+    /// The destinations that are logged with the next record.
+    unlogged_destinations: Vec<CreatedDirectories>,
     logged_deliveries: HashSet<(String, WorkspacePath)>,
     logged_directories: HashSet<WorkspacePath>,
     /// Whether the log has changed in this batch.
@@ -70,6 +73,30 @@ pub struct RunTrash {
     budgets: HashMap<u64, TrashBudget>,
     /// The bytes that have been [reserved](Self::reserve) in this batch and not yet used, by task and device.
     reservations: HashMap<(TaskResultId, u64), u64>,
+}
+
+/// The directories that are created for a destination, before its run has a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct CreatedDirectories {
+    /// The directory around them, as it was before.
+    parent: Option<DirectoryState>,
+    /// The outermost one is first.
+    paths: Vec<WorkspacePath>,
+}
+
+impl CreatedDirectories {
+    /// Returns `None` if the `destination` exists. No link may be on its path.
+    pub(super) fn before_creating(destination: &WorkspacePath) -> Option<Self> {
+        let is_missing = |path: &WorkspacePath| as_std_path(path).symlink_metadata().is_err();
+        let mut paths = Vec::from_iter(destination.ancestors().take_while(is_missing));
+        paths.reverse();
+        let parent = paths.first()?.parent()?;
+        let parent = examine_directory(&mut FileTree::default(), &parent);
+        Some(Self {
+            parent: parent.ok().flatten(),
+            paths,
+        })
+    }
 }
 
 /// A root that the run has found or created.
@@ -178,6 +205,7 @@ impl RunTrash {
             log: None,
             has_lost_log: false,
             unlogged_delivery: None,
+            unlogged_destinations: Vec::new(),
             logged_deliveries: HashSet::new(),
             logged_directories: HashSet::new(),
             has_unsynced_records: false,
@@ -318,18 +346,16 @@ impl RunTrash {
         if self.logged_directories.contains(path) {
             return Ok(());
         }
-        // The time of a directory that may be written but not listed is not restored.
-        if let (Some(status), Ok(names)) = (tree.status(path)?, hash_names(tree, path)) {
-            self.append(&UndoRecord::Directory {
-                path: path.clone(),
-                modified: status.modified,
-                names,
-                inode: Some(status.inode),
-                is_mount_point: roots::is_mount_point(as_std_path(path)),
-            })?;
+        if let Some(state) = examine_directory(tree, path)? {
+            self.append(&UndoRecord::Directory(state))?;
         }
         self.logged_directories.insert(path.clone());
         Ok(())
+    }
+
+    /// Makes a destination that was created in advance a change of the run, if that has any other.
+    pub(super) fn adopt_destination(&mut self, created: CreatedDirectories) {
+        self.unlogged_destinations.push(created);
     }
 
     /// Logs a change that is about to be made.
@@ -574,6 +600,22 @@ impl RunTrash {
             self.logged_deliveries.insert(key);
             self.unlogged_delivery = None;
         }
+        for CreatedDirectories { parent, paths } in self.unlogged_destinations.drain(..) {
+            if let Some(parent) = parent
+                && self.logged_directories.insert(parent.path.clone())
+            {
+                log.append(&UndoRecord::Directory(parent))?;
+            }
+            for path in paths {
+                log.append(&UndoRecord::Change {
+                    task: TaskResultId::CLIENT,
+                    path,
+                    change: Box::new(RecordedChange::CreatedDirectory),
+                    related_ignore_files: Vec::new(),
+                    neighbors: NeighborStamps::default(),
+                })?;
+            }
+        }
         log.append(record)
     }
 }
@@ -591,6 +633,23 @@ impl OpenRoot {
             .is_some_and(|it| as_std_path(directory).starts_with(it));
         self.mount == mount && (is_main_root || is_above)
     }
+}
+
+/// Returns `None` for a directory that is missing, or may be written but not listed. Its time is not restored.
+fn examine_directory(
+    tree: &mut FileTree,
+    path: &WorkspacePath,
+) -> io::Result<Option<DirectoryState>> {
+    let (Some(status), Ok(names)) = (tree.status(path)?, hash_names(tree, path)) else {
+        return Ok(None);
+    };
+    Ok(Some(DirectoryState {
+        path: path.clone(),
+        modified: status.modified,
+        names,
+        inode: Some(status.inode),
+        is_mount_point: roots::is_mount_point(as_std_path(path)),
+    }))
 }
 
 /// Whether a log has changes since its last complete undo, and these have been undone too.

@@ -413,17 +413,15 @@ impl LoggedRun {
         self.entries.iter().filter_map(LogEntry::delivery)
     }
 
-    /// Whether a delivery was made to `directory`, or has reached into it from outside. Those that
-    /// were made to its subdirectories count only if they were started in it, or all would in the home
-    /// directory.
+    /// Whether a delivery was started in `directory`, was made to it, or has reached into it from outside.
+    /// Others to its subdirectories do not count, or all would in the home directory.
     fn belongs_to(&self, delivery: &DeliveryRecord, directory: &Path) -> bool {
         let destination = as_std_path(&delivery.directory);
         let is_change_inside = |entry: &LogEntry| matches!(&entry.record, UndoRecord::Change { path, .. } if as_std_path(path).starts_with(directory));
         let started_in = delivery.started_in.as_ref().map(as_std_path);
-        match destination.starts_with(directory) {
-            true => destination == directory || started_in == Some(directory),
-            false => self.entries.iter().any(is_change_inside),
-        }
+        started_in == Some(directory)
+            || destination == directory
+            || (!destination.starts_with(directory) && self.entries.iter().any(is_change_inside))
     }
 
     fn is_for(&self, directory: &Path) -> bool {

@@ -1497,7 +1497,7 @@ fn new_link_stays_while_a_later_run_has_the_other_name_in_its_trash() {
 #[test]
 fn delivery_to_another_directory_is_undone() {
     let mut run = TestRun::new();
-    run.destination = Destination::Below(run.local("results"));
+    run.destination = Destination::Below(run.local("results").into());
     run.apply(&[&run.result(0).directory("d").write("d/a", "1")]);
     try_undo(&run, Some("job0"), false).unwrap();
     assert!(run.files().is_empty());

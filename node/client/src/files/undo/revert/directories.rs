@@ -8,7 +8,9 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::attributes::{FileAttributes, has_user_attributes};
-use crate::files::trash::log::{RecordState, RecordedChange, TaskResultId, UndoRecord};
+use crate::files::trash::log::{
+    DirectoryState, RecordState, RecordedChange, TaskResultId, UndoRecord,
+};
 use crate::files::trash::roots::is_mount_point;
 use crate::files::trash::{hash_names, hash_stamps};
 use crate::files::tree::{FileStatus, PendingSyncs, as_std_path};
@@ -18,7 +20,7 @@ impl RunReverter<'_> {
     /// An empty mount point would look as if the run's files had been removed.
     pub(super) fn skip_unmounted_disks(&mut self, changes: &[PendingChange<'_>]) {
         for entry in self.entries {
-            if let UndoRecord::Directory { path, inode, is_mount_point: true, .. } = &entry.record
+            if let UndoRecord::Directory(DirectoryState { path, inode, is_mount_point: true, .. }) = &entry.record
                 && !is_mount_point(as_std_path(path))
                 // Outside a container, the same directory is no mount point.
                 && self.status(path).is_ok_and(|it| it.is_some_and(|it| Some(it.inode) != *inode))
@@ -169,7 +171,7 @@ impl RunReverter<'_> {
     pub(super) fn sync_changed_entries(&mut self) -> io::Result<()> {
         let mut syncs = PendingSyncs::default();
         for entry in self.entries {
-            if let UndoRecord::Directory { path, .. } = &entry.record
+            if let UndoRecord::Directory(DirectoryState { path, .. }) = &entry.record
                 && let Ok(directory) = self.tree.open(path, OFlags::DIRECTORY)
             {
                 syncs.add(directory)?;
@@ -192,12 +194,12 @@ impl RunReverter<'_> {
     /// Gives each directory that has its former entries again its former time.
     pub(super) fn restore_directories(&mut self) {
         for entry in self.entries.iter().rev() {
-            let UndoRecord::Directory {
+            let UndoRecord::Directory(DirectoryState {
                 path,
                 modified,
                 names,
                 ..
-            } = &entry.record
+            }) = &entry.record
             else {
                 continue;
             };
@@ -229,7 +231,7 @@ impl RunReverter<'_> {
                 && let Ok(path) = directory.join(&name)
                 && let Some(status) = self.status(&path)?
             {
-                self.discard(TaskResultId(0), &path, &status)?;
+                self.discard(TaskResultId::CLIENT, &path, &status)?;
             }
         }
         Ok(())

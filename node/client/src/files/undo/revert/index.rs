@@ -8,7 +8,7 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::IGNORE_FILE_NAME;
 
 use crate::files::trash::log::{
-    LogEntry, LoggedInput, OriginalFate, RecordedChange, TaskResultId, UndoRecord,
+    DirectoryState, LogEntry, LoggedInput, OriginalFate, RecordedChange, TaskResultId, UndoRecord,
 };
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
@@ -70,12 +70,12 @@ impl<'a> UndoLogIndex<'a> {
                         index.excluded_directories.insert(&delivery.directory);
                     }
                 }
-                UndoRecord::Directory {
+                UndoRecord::Directory(DirectoryState {
                     path,
                     modified,
                     inode,
                     ..
-                } => {
+                }) => {
                     index.note_delivery(path);
                     index.directory_inodes.extend(inode.map(|it| (path, it)));
                     index.logged_times.entry(path).or_default().push(*modified)
@@ -102,7 +102,7 @@ impl<'a> UndoLogIndex<'a> {
                     index.add_change(path, change);
                 }
             }
-            if let UndoRecord::Directory { path, .. }
+            if let UndoRecord::Directory(DirectoryState { path, .. })
             | UndoRecord::Written { path, .. }
             | UndoRecord::Change { path, .. } = &entry.record
             {

@@ -1,6 +1,8 @@
-//! Keeps the files that a forced download replaces, so that `swarm undo` restores them.
+//! Makes a download a run that `swarm undo` reverses: logs what it adds, and keeps what it replaces.
 //!
-//! Invariant: a file that does not fit into the trash is not replaced.
+//! Invariants:
+//! - A file that does not fit into the trash is not replaced.
+//! - A log that cannot be written does not keep a file from being added, which destroys nothing.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -11,21 +13,33 @@ use std::time::SystemTime;
 use rustix::fs::OFlags;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, STAGING_PREFIX};
+use swarm_workspace::selector::{FileSelector, STAGING_PREFIX, is_ignore_file};
 
 use super::compound::database_of_journal;
 use super::trash::budget::Eviction;
 use super::trash::log::{DeliveryRecord, Original, OriginalFate, RecordedChange, TaskResultId};
-use super::trash::{DeliveredJob, KeepError, RunTrash, TrashPurpose, spare_copy_path};
+use super::trash::{
+    CreatedDirectories, DeliveredJob, KeepError, RunTrash, TrashPurpose, spare_copy_path,
+};
 use super::tree::{FileStatus, FileTree, LocalFileKind, to_workspace_path};
 
-/// The originals of one download, which is a run of its own for an undo.
-#[derive(Debug)]
-pub(super) struct ReplacedFiles {
+/// Where `swarm undo` finds a download, and by which ids.
+pub(crate) struct DownloadRun {
+    pub(crate) job: DeliveredJob,
+    pub(crate) trash_root: PathBuf,
+}
+
+/// The undo log and the originals of one download.
+pub(super) struct DownloadLog {
     trash: RunTrash,
     delivery: DeliveryRecord,
+    /// Knows the ignore files as they are since the download has last written one.
+    selector: Option<FileSelector>,
     has_changes: bool,
+    has_replaced_files: bool,
     evicted: Vec<Eviction>,
+    /// Why the first addition that is missing from the log could not be written to it.
+    log_error: Option<io::Error>,
 }
 
 /// A complete download under its temporary name, and what is in its way.
@@ -38,12 +52,12 @@ pub(super) struct DownloadedFile {
     pub(super) outdated_journals: Vec<(WorkspacePath, FileStatus)>,
 }
 
-impl ReplacedFiles {
-    /// Creates nothing until a file in `directory` is replaced.
+impl DownloadLog {
+    /// Creates nothing before the first change in `directory`.
     pub(super) fn new(
-        trash_root: PathBuf,
-        job: DeliveredJob,
+        DownloadRun { job, trash_root }: DownloadRun,
         directory: WorkspacePath,
+        created: Option<CreatedDirectories>,
     ) -> io::Result<Self> {
         let run_id = format!("{:016x}", RandomState::new().hash_one(&job.full_id));
         // A download has no journal, so this file never exists.
@@ -54,8 +68,12 @@ impl ReplacedFiles {
             seconds: since_epoch.as_secs().cast_signed(),
             nanoseconds: since_epoch.subsec_nanos(),
         };
+        let mut trash = RunTrash::for_run(trash_root, &run_id, true);
+        if let Some(created) = created {
+            trash.adopt_destination(created);
+        }
         Ok(Self {
-            trash: RunTrash::for_run(trash_root, &run_id, true),
+            trash,
             delivery: DeliveryRecord {
                 job,
                 directory,
@@ -63,24 +81,47 @@ impl ReplacedFiles {
                 is_directory_excluded: matches!(verdict, Ok(true)),
                 started_at: Some(now),
                 journal: to_workspace_path(&journal)?,
-                staging_prefix: format!("{STAGING_PREFIX}{run_id}-"),
+                // Partial files have no part of the run's id in their names, so that another run resumes them.
+                staging_prefix: STAGING_PREFIX.to_owned(),
                 follows_undo: false,
                 follows_deleted_log: false,
             },
+            selector: None,
             has_changes: false,
+            has_replaced_files: false,
             evicted: Vec::new(),
+            log_error: None,
         })
+    }
+
+    /// Logs a directory in which a partial file is about to be created.
+    pub(super) fn before_partial_file(&mut self, tree: &mut FileTree, directory: &WorkspacePath) {
+        self.begin_change(directory);
+        let logged = self.trash.log_directory(tree, directory);
+        self.note_addition(logged);
+    }
+
+    /// Logs a directory that is about to be created.
+    pub(super) fn before_new_directory(&mut self, tree: &mut FileTree, path: &WorkspacePath) {
+        let task = self.begin_change(path);
+        let change = RecordedChange::CreatedDirectory;
+        let logged = self.trash.log_change(tree, task, path, change);
+        self.note_addition(logged);
     }
 
     /// Renames a downloaded file to its path, and moves what it displaces to the trash.
     pub(super) fn place(&mut self, tree: &mut FileTree, file: &DownloadedFile) -> io::Result<()> {
         let displaces_files = file.replaces.is_some() || !file.outdated_journals.is_empty();
         // An undo must take it away before it restores the database.
-        let may_follow_database = self.has_changes && database_of_journal(&file.path).is_some();
+        let may_follow_database =
+            self.has_replaced_files && database_of_journal(&file.path).is_some();
+        let task = self.begin_change(&file.path);
         if !displaces_files && !may_follow_database {
+            let logged = self.log_placement(tree, task, file, None);
+            self.note_addition(logged);
             return tree.rename(&file.staged, &file.path);
         }
-        let task = self.begin_change(&file.path);
+        self.has_replaced_files = true;
         let placed = self.log_and_place(tree, task, file);
         let synced = self.trash.end_batch();
         self.evicted.extend(self.trash.take_evicted());
@@ -111,13 +152,8 @@ impl ReplacedFiles {
             .replaces
             .map(|status| self.plan_original(tree, task, path, status))
             .transpose()?;
-        let change = RecordedChange::Placed {
-            new: tree.status(staged)?.ok_or(io::ErrorKind::NotFound)?,
-            old: replaced.as_ref().map(|(_, original)| original.clone()),
-            content: Some(file.content),
-            is_excluded: is_excluded(path),
-        };
-        self.trash.log_change(tree, task, path, change)?;
+        let original = replaced.as_ref().map(|(_, original)| original.clone());
+        self.log_placement(tree, task, file, original)?;
         // Unlike a delivery, a download has no journal that would tell of them after a power loss.
         self.trash.sync_log()?;
 
@@ -133,6 +169,40 @@ impl ReplacedFiles {
         }
         tree.rename_examined(path, &status, &kept)?;
         tree.rename(staged, path)
+    }
+
+    fn log_placement(
+        &mut self,
+        tree: &mut FileTree,
+        task: TaskResultId,
+        file: &DownloadedFile,
+        old: Option<Original>,
+    ) -> io::Result<()> {
+        let change = RecordedChange::Placed {
+            new: tree.status(&file.staged)?.ok_or(io::ErrorKind::NotFound)?,
+            old,
+            content: Some(file.content),
+            is_excluded: self.is_excluded(&file.path),
+        };
+        self.trash.log_change(tree, task, &file.path, change)
+    }
+
+    fn note_addition(&mut self, logged: io::Result<()>) {
+        self.log_error = self.log_error.take().or(logged.err());
+    }
+
+    fn is_excluded(&mut self, file: &WorkspacePath) -> bool {
+        if is_ignore_file(file) {
+            self.selector = None;
+            return matches!(
+                FileSelector::without_project().is_excluded(file, false),
+                Ok(true)
+            );
+        }
+        let selector = self
+            .selector
+            .get_or_insert_with(FileSelector::without_project);
+        matches!(selector.is_excluded(file, false), Ok(true))
     }
 
     /// Returns the future path in the trash of the file at `path`, and its description for the log.
@@ -158,7 +228,7 @@ impl ReplacedFiles {
         let original = Original {
             status,
             fate: OriginalFate::Kept(kept.clone()),
-            was_excluded: is_excluded(path),
+            was_excluded: self.is_excluded(path),
             was_ignored: FileSelector::without_project().has_ignored_path(path),
             excluded_entries: BTreeSet::new(),
             copy: None,
@@ -180,17 +250,17 @@ impl ReplacedFiles {
         })))
     }
 
-    /// The warnings about the earlier runs that have given way.
-    pub(super) fn take_warnings(&mut self) -> Vec<String> {
-        let warnings = Eviction::warnings(&self.evicted);
+    /// Makes the log durable. Returns the warnings about it, and about the earlier runs that have given way.
+    pub(super) fn finish(&mut self) -> Vec<String> {
+        let synced = self.trash.end_batch();
+        self.note_addition(synced);
+        let mut warnings = Eviction::warnings(&self.evicted);
+        warnings.extend(self.log_error.take().map(|error| {
+            format!("`swarm undo` may not know of this download, since its log cannot be written: {error}")
+        }));
         self.evicted.drain(..).for_each(Eviction::mark_reported);
         warnings
     }
-}
-
-fn is_excluded(file: &WorkspacePath) -> bool {
-    let verdict = FileSelector::without_project().is_excluded(file, false);
-    matches!(verdict, Ok(true))
 }
 
 /// Whether an original needs a copy too, because it can still be edited through another hard link.
