@@ -1215,6 +1215,14 @@ class TestUndo:
         assert "`swarm undo` may not know" in run.stderr
         assert machine.read("out/t/a.txt") == "new\n"
 
+    @pytest.mark.parametrize("write", ["echo newer > a", "echo newer >> a"])
+    def test_undo_restores_a_linked_file_that_was_left_unreadable(self, machine, write):
+        machine.write({"a": "old\n"})
+        machine.succeed(f"ln a b; swarm run --once '{write}; chmod 000 a'")
+
+        machine.succeed("swarm undo && test -r a && test a -ef b")
+        assert machine.read("b") == "old\n"
+
     def test_undo_says_where_the_files_of_the_run_have_gone(self, machine):
         machine.write({"a": "text\n"})
         run = machine.succeed("swarm run --once cp a b && swarm undo")

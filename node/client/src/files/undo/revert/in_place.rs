@@ -300,7 +300,7 @@ impl RunReverter<'_> {
             .trash
             .allot(change.task, change.path, status, TrashPurpose::Undo);
         let kept = kept.map_err(io::Error::other)?;
-        let mut file: File = self.tree.open(change.path, OFlags::RDONLY)?;
+        let mut file = self.tree.open_for_copy(change.path, status)?;
         file.seek(SeekFrom::Start(offset))?;
         match self.tree.copy_to(&mut file, &kept, status) {
             Err(error)
@@ -323,7 +323,7 @@ impl RunReverter<'_> {
         status: &FileStatus,
         offset: u64,
     ) -> io::Result<()> {
-        let mut file = self.tree.open(path, OFlags::RDONLY)?;
+        let mut file = self.tree.open_for_copy(path, status)?;
         let (device, len) = (file.metadata()?.dev(), status.len.saturating_sub(offset));
         let has_room = |directory: &&Path| {
             directory.metadata().is_ok_and(|it| it.dev() != device)
