@@ -221,6 +221,30 @@ def test_calls_may_cache_the_same_result_at_once() -> None:
     assert square.check_call_in_cache(3)
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"exclude": ["da[t]a/pay"]},
+        {"exclude": ["/data/*", "!/data/public"]},
+        {"without": ["data/pay"]},
+    ],
+)
+def test_file_stays_withheld_after_a_change_of_directory(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read(*letters: str) -> str:
+        with open("".join(letters)) as file:
+            return file.read()
+
+    Path("data").mkdir()
+    Path("data/pay").write_text("private")
+    Path("data/public").write_text("public")
+    with swarm.Executor(**options) as pool:
+        monkeypatch.chdir("data")
+        assert pool.submit(read, *"public").result() == "public"
+        assert pool.submit(read, *"pay").exception() is not None
+
+
 def test_variables_and_umask_are_inherited_but_credentials_are_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -121,8 +121,11 @@ impl PatternList {
         });
         // A line may also have the absolute path of a file below the anchor.
         let prefix = format!("{}/", local_path(anchor).display());
-        let relative = lines.iter().filter_map(|it| it.strip_prefix(&prefix));
-        let anchored = relative.map(|it| git_syntax::translate(&normalize(&format!("/{it}"))));
+        let anchored = lines.iter().filter_map(|line| {
+            let (sign, path) = line.split_at(usize::from(line.starts_with('!')));
+            let relative = path.strip_prefix(&prefix)?;
+            Some(git_syntax::translate(&normalize(&format!("{sign}/{relative}"))))
+        });
         // And brackets may be part of a name.
         let bracketed = lines
             .iter()

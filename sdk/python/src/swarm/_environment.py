@@ -35,7 +35,7 @@ from ._installation import (
     tree_files,
 )
 from ._node import Connection
-from ._options import JobOptions, as_patterns, as_strings
+from ._options import JobOptions, as_strings
 from ._packages import Selection
 from ._paths import installation_directories
 from ._wire import OWN_MODULES_DIRECTORY, RELOCATED_DIRECTORY
@@ -141,7 +141,7 @@ def prepare(
     client = connection.client
     models = _models.directories(model_names)
     extra = (*as_strings(job_options.with_), *models)
-    options = SoftwareOptions(extra, job_options.ship, as_patterns(job_options.exclude))
+    options = SoftwareOptions(extra, job_options.ship, job_options.exclusion_patterns())
     nodes = client.list_nodes()
     with cache.lock:
         selection = _packages.select(modules)

@@ -56,6 +56,10 @@ class JobOptions:
     labels: Mapping[str, str] | None = None
     priority: int | None = None
     keep: str | None = None
+    # Where the options were given. The caller may be elsewhere by the time of a call.
+    given_in: str | None = dataclasses.field(
+        init=False, default_factory=lambda: current_directory()
+    )
 
     def __post_init__(self) -> None:
         vars(self).update(with_lists(vars(self)))
@@ -95,6 +99,29 @@ class JobOptions:
         """Whether a call can change more than its own copy of the files."""
         return bool(self.network or self.folders or self.in_place)
 
+    def exclusion_patterns(self) -> tuple[str, ...]:
+        """Return `exclude`, whose paths also keep the meaning that they had before a `chdir`."""
+        patterns = as_patterns(self.exclude)
+        if self.given_in is None or self.given_in == current_directory():
+            return patterns
+        anchor = re.sub(r"[][*?{}\\]", r"\\\g<0>", self.given_in.rstrip("/"))
+        readings = []
+        for pattern in patterns:
+            readings.append(pattern)
+            sign = "!" if pattern.startswith("!") else ""
+            path = pattern.removeprefix(sign)
+            # Any other pattern matches in every directory.
+            if "/" in path.rstrip("/"):
+                readings.append(f"{sign}{anchor}/{path.lstrip('/')}")
+        return tuple(readings)
+
+    def omitted_paths(self) -> tuple[str, ...]:
+        """Return `without`, whose paths also keep the meaning that they had before a `chdir`."""
+        paths = tuple(map(expand_home, as_strings(self.without)))
+        if self.given_in is None or self.given_in == current_directory():
+            return paths
+        return (*paths, *(os.path.join(self.given_in, path) for path in paths))
+
     def main_script(self) -> _main_script.MainScript | None:
         """Return the script that workers import, if any."""
         return _main_script.find() if self.import_main else None
@@ -119,7 +146,20 @@ class JobOptions:
         )
 
 
-OPTION_NAMES = [field.name for field in dataclasses.fields(JobOptions)]
+OPTION_NAMES = [field.name for field in dataclasses.fields(JobOptions) if field.init]
+
+
+def current_directory() -> str | None:
+    """Return the working directory, unless it has been removed."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return None
+
+
+def expand_home(path: str) -> str:
+    """Expand `~`, but not `~NAME`, which may be a task's file from a listing."""
+    return os.path.expanduser(path) if path.partition("/")[0] == "~" else path
 
 
 def as_strings(values: Any) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ from typing import Any
 from . import _file_offsets, _wire
 from ._errors import Error, WorkspaceError, describe_remedy, print_message
 from ._node import Connection
-from ._options import JobOptions, as_patterns, as_strings
+from ._options import JobOptions, as_strings, expand_home
 from ._paths import CallPaths
 
 # A job definition lists up to this many blobs itself. It may have 1 MiB.
@@ -151,8 +151,8 @@ def capture(
         },
         "tasks": [describe(paths - common) for paths in tasks],
         "include": encode_all(map(expand_home, as_strings(options.include))),
-        "exclude": as_patterns(options.exclude),
-        "without": encode_all(map(expand_home, as_strings(options.without))),
+        "exclude": options.exclusion_patterns(),
+        "without": encode_all(options.omitted_paths()),
         "needs_key": needs_key,
         "shared_directories": as_strings(options.folders),
         "network": bool(options.network),
@@ -294,11 +294,6 @@ def working_directory() -> str:
         raise WorkspaceError(
             "the working directory no longer exists\nhint: call `os.chdir` first"
         ) from None
-
-
-def expand_home(path: str) -> str:
-    """Expand `~`, but not `~NAME`, which may be a task's file from a listing."""
-    return os.path.expanduser(path) if path.partition("/")[0] == "~" else path
 
 
 def describe(parts: Collection[CallPaths]) -> dict[str, list[str]]:
