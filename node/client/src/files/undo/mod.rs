@@ -413,19 +413,25 @@ impl LoggedRun {
         self.entries.iter().filter_map(LogEntry::delivery)
     }
 
-    /// Whether a delivery was started in `directory`, was made to it, or has reached into it from outside.
-    /// Others to its subdirectories do not count, or all would in the home directory.
+    /// Whether a delivery was started in `directory`, or [has changed it](Self::has_changed).
     fn belongs_to(&self, delivery: &DeliveryRecord, directory: &Path) -> bool {
+        delivery.started_in.as_ref().map(as_std_path) == Some(directory)
+            || self.has_changed(delivery, directory)
+    }
+
+    /// Whether a delivery was made to `directory`, or has reached into it from outside. Those to its
+    /// subdirectories do not count, or all would in the home directory.
+    fn has_changed(&self, delivery: &DeliveryRecord, directory: &Path) -> bool {
         let destination = as_std_path(&delivery.directory);
         let is_change_inside = |entry: &LogEntry| matches!(&entry.record, UndoRecord::Change { path, .. } if as_std_path(path).starts_with(directory));
-        let started_in = delivery.started_in.as_ref().map(as_std_path);
-        started_in == Some(directory)
-            || destination == directory
-            || (!destination.starts_with(directory) && self.entries.iter().any(is_change_inside))
+        match destination.starts_with(directory) {
+            true => destination == directory,
+            false => self.entries.iter().any(is_change_inside),
+        }
     }
 
     fn is_for(&self, directory: &Path) -> bool {
-        self.deliveries().any(|it| self.belongs_to(it, directory))
+        self.deliveries().any(|it| self.has_changed(it, directory))
     }
 
     /// Whether no process is delivering the run.
