@@ -2412,7 +2412,36 @@ class TestLaterRuns:
         run = machine.run(f"swarm run --once {line}")
         assert_failed(run, "a task may have written its name")
         assert "canary" not in run.stdout
-        assert machine.succeed("swarm run --once sh own.sh").stdout == "canary\n"
+        own = machine.succeed("swarm run --once --include ../own.sh sh own.sh")
+        assert own.stdout == "canary\n"
+
+    @pytest.mark.parametrize("mention", ["~/own/outer.sh", "~/own/inner"])
+    def test_personal_script_is_sent_only_with_consent(self, machine, mention):
+        machine.write(
+            {
+                "../own/outer.sh": "~/own/inner\n",
+                "../own/inner": "#!/bin/sh\necho canary | rev\n",
+                "unused.sh": f"false && {mention}; cat ~/ow?/*",
+                "used.sh": f"sh {mention}",
+            }
+        )
+        machine.succeed("chmod +x ../own/*")
+
+        assert "canary" not in machine.run("swarm run --once sh unused.sh").stdout
+        assert_failed(machine.run("swarm run --once sh used.sh"), "--include")
+        run = machine.succeed("swarm run --once --include ~/own sh used.sh")
+        assert run.stdout == "yranac\n"
+
+    @pytest.mark.full
+    def test_script_from_a_task_ships_no_personal_script_in_the_path(self, machine):
+        machine.write({"../bin/backup": "#!/bin/sh\necho canary\n", "job.sh": ""})
+        machine.write({"edit": "echo backup >> job.sh", "own.sh": "backup\n"})
+        machine.succeed("chmod +x ../bin/backup; swarm run --once 'sh < edit'")
+
+        run = machine.run("PATH=~/bin:$PATH swarm run --once sh job.sh")
+        assert_failed(run, "a task may have written its name")
+        own = machine.succeed("PATH=~/bin:$PATH swarm run --once sh own.sh")
+        assert own.stdout == "canary\n"
 
     @pytest.mark.full
     def test_conflict_copy_ships_no_outside_file(self, machine):

@@ -60,6 +60,9 @@ pub(super) struct ProgramSelection<'a> {
     aliases: BTreeMap<String, PathBuf>,
     /// The real programs behind shims, each of which takes a process to find.
     shim_targets: HashMap<PathBuf, PathBuf>,
+    /// The [personal scripts](Self::is_personal_script) that the project's scripts name. A task that needs
+    /// one misses it, and the user decides.
+    unshipped_scripts: HashSet<PathBuf>,
     visited_programs: HashSet<(PathBuf, ProgramUse)>,
     visited_prefixes: HashSet<PathBuf>,
 }
@@ -112,6 +115,7 @@ impl<'a> ProgramSelection<'a> {
             root,
             aliases: BTreeMap::new(),
             shim_targets: HashMap::new(),
+            unshipped_scripts: HashSet::new(),
             visited_programs: HashSet::new(),
             visited_prefixes: HashSet::new(),
         };
@@ -148,7 +152,8 @@ impl<'a> ProgramSelection<'a> {
         }
         for program in &request.programs {
             if let Some(script) = &program.script
-                && !self.accepts_mention(script, Path::new(&program.name))
+                && let Some(path) = self.locate(&program.name)
+                && !self.accepts_mention(script, &path)
             {
                 continue;
             }

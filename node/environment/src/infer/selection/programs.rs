@@ -287,7 +287,10 @@ impl ProgramSelection<'_> {
         if is_disguised && !is_system {
             return Err(InferenceError::Credential(file.clone()));
         }
-        self.add_route(route, &format, program_use.source);
+        // The programs that it runs are shipped in any case, for when the user agrees to send it.
+        if !(self.is_mentioned(program_use) && self.unshipped_scripts.contains(file)) {
+            self.add_route(route, &format, program_use.source);
+        }
         if format == ProgramFormat::Elf && self.is_linux {
             self.is_machine_specific |= !is_system;
             self.add_program_libraries(file);
@@ -446,6 +449,7 @@ impl ProgramSelection<'_> {
         let references = script_references(script, &text, variables, &self.working_directory);
         for path in references.paths.iter().filter(|path| path.is_file()) {
             if self.accepts_mention(script, path) {
+                self.note_mention(script, path);
                 self.add_program_at(path, None, MENTIONED)?;
             }
         }
@@ -462,11 +466,37 @@ impl ProgramSelection<'_> {
         word: &str,
         program_use: ProgramUse,
     ) -> Result<(), InferenceError> {
-        let path = self.locate(word).filter(|_| word.contains('/'));
-        if path.is_none_or(|it| self.accepts_mention(script, &it)) {
-            self.add_program(word, program_use)?;
+        if let Some(path) = self.locate(word) {
+            if !self.accepts_mention(script, &path) {
+                return Ok(());
+            }
+            self.note_mention(script, &path);
         }
-        Ok(())
+        self.add_program(word, program_use).map(drop)
+    }
+
+    /// Leaves a personal script to the workspace if the mention of its `path` comes from there. Anyone may
+    /// have written the project's scripts, and a mention need not be a use.
+    fn note_mention(&mut self, script: &Path, path: &Path) {
+        let is_from_workspace =
+            self.is_in_workspace(script) || self.unshipped_scripts.contains(script);
+        if is_from_workspace
+            && let Some(route) = self.root.route(path)
+            && self.is_personal_script(path, &route)
+            && !self.is_on_path(&route)
+            && !self.is_chosen(&route.target)
+        {
+            self.unshipped_scripts.insert(route.target);
+        }
+    }
+
+    /// Whether a program is a text file of the user outside any installation. Those tend to hold passwords.
+    fn is_personal_script(&self, program: &Path, route: &LinkRoute) -> bool {
+        let shell = self.request.shell;
+        self.is_users_own(&route.target)
+            && ProgramFormat::read(&route.target).is_ok_and(|it| it != ProgramFormat::Elf)
+            && InstallationPrefix::of_program(program, shell).is_none()
+            && !is_shim(program, shell)
     }
 
     /// Whether a `script` may have a file shipped by naming its path. One that a task has written cannot
@@ -481,7 +511,7 @@ impl ProgramSelection<'_> {
         let shell = self.request.shell;
         let is_outer_file = shell.is_outside_project(&route.target)
             && !self.is_chosen(&route.target)
-            && !self.is_on_path(&route);
+            && (!self.is_on_path(&route) || self.is_personal_script(path, &route));
         // The system's interpreter brings a whole environment if it is named by its link in that.
         let outer_prefix = self.unchosen_prefix_of(path);
         if (!is_outer_file && outer_prefix.is_none())
