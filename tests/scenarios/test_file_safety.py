@@ -4364,6 +4364,14 @@ class TestUnnamedFiles:
         listing = machine.succeed("swarm plan job.toml").stdout
         assert "d/other" in listing and "app.db" not in listing
 
+    @pytest.mark.parametrize("step", ["mv .tok?n hello", "ln -s $1 hello"])
+    def test_guess_does_not_send_what_a_task_has_renamed(self, machine, step):
+        machine.write({".token": "private", "../data/in": "private", "step": step})
+        machine.succeed("swarm run --once sh step ../data/in")
+
+        sent = self.sent(machine, "--once 'echo \"hello world\"'")
+        assert "  hello (" not in sent and "data/in (" not in sent
+
     def test_temporary_directory_is_written_but_not_sent(self, machine):
         machine.write({"../tmp/export": "private"})
         words = "--once 'TMPDIR=~/tmp mktemp'"

@@ -510,7 +510,7 @@ impl WorkspacePlanner<'_> {
     }
 
     /// Whether a task's link, other than the `spelled_links`, leads from the project to a file outside.
-    fn leaves_by_delivered_link(
+    pub(super) fn leaves_by_delivered_link(
         &mut self,
         resolved: &ResolvedPath,
         spelled_links: &[(WorkspacePath, WorkspacePath)],

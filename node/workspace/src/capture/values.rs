@@ -81,7 +81,10 @@ impl WorkspacePlanner<'_> {
             && self
                 .selector
                 .is_excluded(&resolved.path, resolved.is_directory())?;
-        let is_chosen_by_task = !is_argument && self.is_on_demand_behind_delivered_link(&resolved);
+        let is_aliased_mention =
+            matches!(value, PathValue::Mention(_)) && self.is_alias_from_task(&resolved);
+        let is_chosen_by_task = is_aliased_mention
+            || (!is_argument && self.is_on_demand_behind_delivered_link(&resolved));
         if is_excluded_mention || is_chosen_by_task || self.needs_own_name(&resolved)? {
             if resolved.file.is_some() {
                 uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
