@@ -4372,6 +4372,13 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--once 'echo \"hello world\"'")
         assert "  hello (" not in sent and "data/in (" not in sent
 
+    def test_script_as_an_item_does_not_get_what_another_has_needed(self, machine):
+        machine.write({".state": "private", "a.sh": "cat .stat?", "b.sh": "true"})
+        machine.succeed("swarm run sh ::: a.sh")
+
+        assert "  .state (" in self.sent(machine, "sh ::: a.sh")
+        assert "  .state (" not in self.sent(machine, "sh ::: b.sh")
+
     def test_temporary_directory_is_written_but_not_sent(self, machine):
         machine.write({"../tmp/export": "private"})
         words = "--once 'TMPDIR=~/tmp mktemp'"

@@ -5,6 +5,7 @@
 //! swarm.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal as _, Read};
@@ -21,7 +22,7 @@ use swarm_parallel::{ExpandContext, ExpandError, ExpandedCommand};
 use swarm_protocol::Hash;
 use swarm_workspace::capture::{
     CaptureProgress, CaptureRequest, CapturedEnvironment, CapturedWorkspace, CommandToCapture,
-    EnvironmentRequest, SoftwareSource, capture, capture_in_place,
+    EnvironmentRequest, SoftwareSource, capture, capture_in_place, has_script_extension,
 };
 use swarm_workspace::state::TEMPORARY_DIRECTORY_PREFIX;
 use tempfile::TempDir;
@@ -159,7 +160,7 @@ impl CommandList {
     }
 
     /// Identifies the command without its items, or all commands if they are the items. A first word
-    /// such as `cd` or `python` says nothing about what they need.
+    /// such as `cd` or `python` says nothing about what they need, so items that are scripts count too.
     pub(super) fn needs_key(&self, args: &RunArgs) -> String {
         let words = args.words.iter().map(|it| it.as_encoded_bytes().to_vec());
         let is_command = |word: &Vec<u8>| !word.starts_with(ITEMS_SEPARATOR.as_bytes());
@@ -168,6 +169,11 @@ impl CommandList {
             let lines = self.expanded.iter();
             parts.extend(lines.map(|it| super::dry_run::render(it, 1)));
         }
+        let items = self.expanded.iter().flat_map(|it| &it.items);
+        let scripts = items.filter(|it| has_script_extension(it.as_encoded_bytes()));
+        parts.extend(BTreeSet::from_iter(
+            scripts.map(|it| it.as_encoded_bytes().to_vec()),
+        ));
         Hash::of(&parts.join(&b' ')).to_hex()
     }
 

@@ -71,7 +71,7 @@ pub use self::misses::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_ENTRIES_MAX, AddedFiles, Addition, MissChecker, MissHandling,
     MissedPath, PathToAskFor, TaskMisses, WorkspaceAdjustments,
 };
-pub use self::named::is_script;
+pub use self::named::{has_script_extension, is_script};
 use self::plan::{PathUse, WorkspacePlanner, paths_used_as};
 pub use self::programs::{InvokedPrograms, TaskInput};
 pub use self::scripts::{find_metadata_test, template_names};

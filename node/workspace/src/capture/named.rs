@@ -903,8 +903,12 @@ pub(super) fn split_extension(name: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Whether a file has the extension of a script.
 pub fn is_script(path: &WorkspacePath) -> bool {
-    path.file_name()
-        .is_some_and(|it| has_extension(it, SCRIPT_EXTENSIONS))
+    path.file_name().is_some_and(has_script_extension)
+}
+
+/// Like [`is_script`], for any text.
+pub fn has_script_extension(name: &[u8]) -> bool {
+    has_extension(name, SCRIPT_EXTENSIONS)
 }
 
 fn has_index_extension(name: &[u8]) -> bool {
