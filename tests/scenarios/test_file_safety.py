@@ -4379,6 +4379,16 @@ class TestUnnamedFiles:
         assert "  .state (" in self.sent(machine, "sh ::: a.sh")
         assert "  .state (" not in self.sent(machine, "sh ::: b.sh")
 
+    @pytest.mark.parametrize(
+        "step", ["sed -i /excludesFile/d .git/config", "echo > patterns"]
+    )
+    def test_configured_patterns_outlast_a_change_by_a_task(self, machine, step):
+        machine.write({"patterns": "*.state\n", "step": step})
+        machine.succeed("git init -q; git config core.excludesFile $PWD/patterns")
+        machine.succeed("swarm run --once sh step; echo private > later.state")
+
+        assert "  later.state (" not in self.sent(machine, "--once true")
+
     def test_temporary_directory_is_written_but_not_sent(self, machine):
         machine.write({"../tmp/export": "private"})
         words = "--once 'TMPDIR=~/tmp mktemp'"

@@ -291,6 +291,17 @@ impl<'a> OnDemandKeeper<'a> {
             Some((file.dev(), file.ino()))
         };
         for directory in self.selector.directories_with_git_rules_in(path) {
+            // A change to one of the directory's own pattern files leaves the configured ones in force.
+            let is_own_file = GIT_PATTERN_FILES
+                .iter()
+                .any(|it| as_std_path(path).ends_with(it));
+            if !is_own_file
+                && let Err(error) = self
+                    .selector
+                    .keep_configured_patterns(self.state_directory, &directory)
+            {
+                self.error = Some(error);
+            }
             for name in GIT_PATTERN_FILES {
                 if let Ok(file) = to_workspace_path(&as_std_path(&directory).join(name))
                     && file != *path

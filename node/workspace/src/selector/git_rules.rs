@@ -110,6 +110,16 @@ impl GitIgnoreRules {
         directories
     }
 
+    /// The contents of the files that git's settings apply to a `directory`.
+    pub(super) fn configured_patterns(&self, directory: &WorkspacePath) -> Vec<Vec<u8>> {
+        let local = local_path(directory);
+        let user = self.user.get_or_init(ConfiguredPatterns::of_user);
+        let mut files = ConfiguredPatterns::of_work_tree(local).pattern_files;
+        files.extend(user.pattern_files.iter().map(|it| local.join(it)));
+        files.retain(|it| it.is_file());
+        files.iter().flat_map(std::fs::read).collect()
+    }
+
     fn global_files(&self) -> &[PathBuf] {
         self.global_files.get_or_init(|| {
             let user = self.user.get_or_init(ConfiguredPatterns::of_user);

@@ -437,6 +437,23 @@ impl FileSelector {
         })
     }
 
+    /// Like [`Self::keep_patterns`], for the files such as `core.excludesFile` that apply to a `directory`.
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn keep_configured_patterns(
+        &self,
+        state_directory: &Path,
+        directory: &WorkspacePath,
+    ) -> std::io::Result<()> {
+        let records = DirectoryRecords::new(FORMER_PATTERNS_DIRECTORY);
+        let versions = self.git_rules.configured_patterns(directory);
+        versions
+            .iter()
+            .try_for_each(|it| records.add(state_directory, directory, it))
+    }
+
     /// Records where exclusions lead through links, so that they still apply there once `link` has been
     /// removed or replaced. Also records the [`linked_ignore_files`] among those that have been read, and the
     /// links that are withheld by their own names.
