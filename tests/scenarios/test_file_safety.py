@@ -4389,6 +4389,17 @@ class TestUnnamedFiles:
 
         assert "  later.state (" not in self.sent(machine, "--once true")
 
+    @pytest.mark.parametrize("private", ["notes", ".env"])
+    def test_hard_link_of_a_withheld_file_is_withheld(self, machine, private):
+        machine.write({private: "private", ".swarmignore": "/notes\n", "out/a": "1"})
+        machine.write({"read": "cat out/*"})
+        machine.succeed(f"ln {private} out/link")
+
+        for words in ["ls ::: out", "--once 'ls out/*'"]:
+            assert "  out/link (" not in self.sent(machine, words)
+        assert_failed(machine.run("swarm run --once sh read"), "under another name")
+        assert machine.succeed("swarm run cat ::: out/link").stdout == "private"
+
     def test_temporary_directory_is_written_but_not_sent(self, machine):
         machine.write({"../tmp/export": "private"})
         words = "--once 'TMPDIR=~/tmp mktemp'"

@@ -124,7 +124,9 @@ impl PatternList {
         let anchored = lines.iter().filter_map(|line| {
             let (sign, path) = line.split_at(usize::from(line.starts_with('!')));
             let relative = path.strip_prefix(&prefix)?;
-            Some(git_syntax::translate(&normalize(&format!("{sign}/{relative}"))))
+            Some(git_syntax::translate(&normalize(&format!(
+                "{sign}/{relative}"
+            ))))
         });
         // And brackets may be part of a name.
         let bracketed = lines

@@ -17,6 +17,7 @@ mod directory_records;
 mod git_config;
 mod git_rules;
 mod git_syntax;
+mod hard_links;
 mod ignore_rules;
 mod link_aliases;
 mod linked_rules;
@@ -26,7 +27,7 @@ mod pattern_locations;
 mod pattern_prefixes;
 mod private_links;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs::File;
@@ -43,6 +44,7 @@ pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, Deliver
 use self::directory_records::DirectoryRecords;
 use self::git_rules::GitIgnoreRules;
 pub use self::git_rules::PATTERN_FILES as GIT_PATTERN_FILES;
+use self::hard_links::{HardLinkIndex, entries_below};
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, JOURNAL_SUFFIXES,
     ORIGINAL_SUFFIX, RECOVERY_DIRECTORY_PREFIX, RECOVERY_PATTERNS, database_of_journal,
@@ -59,7 +61,7 @@ pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
 pub use self::private_links::PRIVATE_LINKS_DIRECTORY;
 use self::private_links::PrivateLinks;
-use crate::capture::{LISTED_ENTRIES_MAX, WORKING_DIRECTORY_ENTRIES_MAX};
+use crate::capture::WORKING_DIRECTORY_ENTRIES_MAX;
 use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_client_directory};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
@@ -130,6 +132,7 @@ pub struct FileSelector {
     git_rules: GitIgnoreRules,
     link_aliases: LinkAliases,
     private_links: PrivateLinks,
+    hard_links: HardLinkIndex,
     on_demand: OnDemandRecords,
     delivered_scripts: PathRecords,
     unshipped: PathRecords,
@@ -148,7 +151,7 @@ pub enum WithheldFileReason {
     Excluded,
     /// It is among the originals that `swarm undo` restores, or is being delivered.
     Trash,
-    /// A task has renamed a credential to it or linked it to a file outside the project, or an undo has
+    /// It has a hard link in the project that is excluded or a credential. Or a task has renamed a credential to it or linked it to a file outside the project, or an undo has
     /// written a private original into it through another hard link.
     PrivateAlias,
     /// It is one of the home directory's hidden files, where programs keep their state and secrets.
@@ -212,6 +215,7 @@ impl FileSelector {
             git_rules: GitIgnoreRules::new(working_directory),
             link_aliases: LinkAliases::new(working_directory),
             private_links: PrivateLinks::new(working_directory),
+            hard_links: HardLinkIndex::default(),
             working_directory: working_directory.clone(),
             has_project: can_be_project(working_directory, home)
                 && !holds_settings_or_credentials(working_directory, home),
@@ -876,6 +880,13 @@ impl FileSelector {
                 return Ok(Some(reason));
             }
         }
+        if self.has_project && !is_directory {
+            for name in self.hard_links.other_names(path, &self.working_directory) {
+                if self.withholds_link(&name, false)?.is_some() {
+                    return Ok(Some(WithheldFileReason::PrivateAlias));
+                }
+            }
+        }
         Ok(None)
     }
 
@@ -922,24 +933,11 @@ impl FileSelector {
     /// Like [`Self::note_links_of_project`], for all links that a job would list. For a change to a link
     /// that no job precedes, since a newer private one may lead through it.
     pub fn note_links_below(&mut self, directory: &WorkspacePath) {
-        let mut pending = VecDeque::from([directory.clone()]);
-        let mut entry_count = 0;
-        while let Some(directory) = pending.pop_front()
-            && entry_count < WORKING_DIRECTORY_ENTRIES_MAX + LISTED_ENTRIES_MAX
-        {
-            let listing = local_path(&directory).read_dir();
-            for entry in listing.into_iter().flatten().flatten() {
-                entry_count += 1;
-                let name = entry.file_name();
-                let is_skipped =
-                    is_version_control_name(name.as_bytes()) || is_reserved_name(name.as_bytes());
-                match (entry.file_type(), to_workspace_path(entry.path())) {
-                    (Ok(kind), Some(path)) if kind.is_symlink() => self.note_local_link(&path),
-                    (Ok(kind), Some(path)) if kind.is_dir() && !is_skipped => {
-                        pending.push_back(path);
-                    }
-                    _ => {}
-                }
+        for entry in entries_below(directory) {
+            if entry.file_type().is_ok_and(|it| it.is_symlink())
+                && let Some(link) = to_workspace_path(entry.path())
+            {
+                self.note_local_link(&link);
             }
         }
     }
