@@ -4372,6 +4372,12 @@ class TestUnnamedFiles:
         sent = self.sent(machine, "--once 'echo \"hello world\"'")
         assert "  hello (" not in sent and "data/in (" not in sent
 
+    def test_renamed_file_stays_on_demand_after_the_user_moves_it(self, machine):
+        machine.write({".token": "private", "step": "mv .tok?n token", "d/a": "1"})
+        machine.succeed("swarm run --once sh step; mv token d/")
+
+        assert "  d/token (" not in self.sent(machine, "--once true")
+
     def test_script_as_an_item_does_not_get_what_another_has_needed(self, machine):
         machine.write({".state": "private", "a.sh": "cat .stat?", "b.sh": "true"})
         machine.succeed("swarm run sh ::: a.sh")

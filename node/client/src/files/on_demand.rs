@@ -121,11 +121,10 @@ impl<'a> OnDemandKeeper<'a> {
         if is_public {
             self.public_arrivals.push(path.clone());
         } else if self.moved_inode_count < MOVED_INODES_MAX
-            && path.parent().is_some_and(|it| !as_std_path(&it).exists())
             && let Ok(file) = as_std_path(source).symlink_metadata()
             && file.is_file()
         {
-            // No other record follows the renaming of a directory that does not exist yet.
+            // No other record follows a later move, or the renaming of a directory that does not exist yet.
             self.moved_inode_count += 1;
             self.keep_inode(&file, PermittedNames::All);
         }
