@@ -1199,6 +1199,13 @@ class TestUndo:
         machine.succeed(f"{delivery} && swarm undo")
         assert machine.succeed(listing).stdout == before
 
+    @pytest.mark.full
+    def test_undo_reports_the_time_of_a_directory_that_it_cannot_list(self, machine):
+        machine.succeed("mkdir -m 300 d; swarm run --once 'echo new > d/a'")
+
+        run = machine.succeed("swarm undo && test ! -e d/a")
+        assert "modification time of the directory `d`" in run.stderr
+
     def test_undo_of_a_download_keeps_an_edited_file(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
         machine.write({"job.toml": job})

@@ -62,8 +62,8 @@ pub(in crate::files) enum UndoRecord {
 pub(in crate::files) struct DirectoryState {
     pub path: WorkspacePath,
     pub modified: FileTime,
-    /// See [`hash_names`](super::hash_names).
-    pub names: Hash,
+    /// See [`hash_names`](super::hash_names). `None` if the directory may be written but not listed.
+    pub names: Option<Hash>,
     #[serde(default)]
     pub inode: Option<u64>,
     #[serde(default)]

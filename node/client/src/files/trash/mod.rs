@@ -635,18 +635,18 @@ impl OpenRoot {
     }
 }
 
-/// Returns `None` for a directory that is missing, or may be written but not listed. Its time is not restored.
+/// Returns `None` for a directory that is missing.
 fn examine_directory(
     tree: &mut FileTree,
     path: &WorkspacePath,
 ) -> io::Result<Option<DirectoryState>> {
-    let (Some(status), Ok(names)) = (tree.status(path)?, hash_names(tree, path)) else {
+    let Some(status) = tree.status(path)? else {
         return Ok(None);
     };
     Ok(Some(DirectoryState {
         path: path.clone(),
         modified: status.modified,
-        names,
+        names: hash_names(tree, path).ok(),
         inode: Some(status.inode),
         is_mount_point: roots::is_mount_point(as_std_path(path)),
     }))

@@ -209,10 +209,17 @@ impl RunReverter<'_> {
                 .tree
                 .status(path)
                 .is_ok_and(|it| it.is_some_and(|it| it.modified != *modified));
-            if has_other_time
-                && hash_names(&mut self.tree, path).is_ok_and(|it| it == *names)
-                && let Err(error) = self.tree.set_modified(path, *modified)
-            {
+            if !has_other_time {
+                continue;
+            }
+            let restored = match hash_names(&mut self.tree, path) {
+                Ok(current) if Some(current) == *names => self.tree.set_modified(path, *modified),
+                Ok(_) if names.is_some() => Ok(()),
+                _ => Err(io::Error::other(
+                    "it could not be listed, and may have other entries",
+                )),
+            };
+            if let Err(error) = restored {
                 let path = path.display_from(&self.base);
                 self.report.warnings.push(format!(
                     "cannot restore the modification time of the directory `{path}`: {error}"
