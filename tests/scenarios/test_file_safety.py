@@ -1206,6 +1206,15 @@ class TestUndo:
         run = machine.succeed("swarm undo && test ! -e d/a")
         assert "modification time of the directory `d`" in run.stderr
 
+    def test_hard_links_of_one_original_are_counted_once(self, machine):
+        line = """
+            cd d; head -c 1M /dev/zero | tee a > z1; for n in 2 3 4 5 6; do ln z1 z$n; done
+            swarm run --once 'rm a z*' && swarm undo && ls
+        """
+
+        run = assert_succeeded(machine.start(line, mounts=SMALL_DISK).wait())
+        assert run.stdout.split() == ["a", "z1", "z2", "z3", "z4", "z5", "z6"]
+
     def test_undo_of_a_download_keeps_an_edited_file(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
         machine.write({"job.toml": job})

@@ -412,6 +412,7 @@ impl ChangeApplier {
         status: &FileStatus,
     ) -> Result<WorkspacePath, KeepError> {
         let dense = FileStatus {
+            links: 1,
             disk_bytes: status.disk_bytes.max(status.len),
             ..*status
         };

@@ -139,10 +139,12 @@ impl ChangeApplier {
         let Some(status) = status.filter(|it| it.links == 1) else {
             return self.tree.remove_file(path);
         };
-        let kept =
-            self.trash
-                .lock()
-                .allot(TaskResultId(0), path, &status, TrashPurpose::UnsentOriginal);
+        let kept = self.trash.lock().allot(
+            TaskResultId::CLIENT,
+            path,
+            &status,
+            TrashPurpose::UnsentOriginal,
+        );
         let kept = kept.map_err(io::Error::other)?;
         self.tree.rename(path, &kept)?;
         self.warnings.push(format!(

@@ -71,6 +71,8 @@ pub struct RunTrash {
     open_roots: Vec<OpenRoot>,
     /// For the device of each open root.
     budgets: HashMap<u64, TrashBudget>,
+    /// The devices and inodes of the files with several names that the budgets count already.
+    counted_inodes: HashSet<(u64, u64)>,
     /// The bytes that have been [reserved](Self::reserve) in this batch and not yet used, by task and device.
     reservations: HashMap<(TaskResultId, u64), u64>,
 }
@@ -213,6 +215,7 @@ impl RunTrash {
             related_ignore_files: HashMap::new(),
             open_roots: Vec::new(),
             budgets: HashMap::new(),
+            counted_inodes: HashSet::new(),
             reservations: HashMap::new(),
         }
     }
@@ -280,6 +283,7 @@ impl RunTrash {
             self.logged_directories.clear();
             self.open_roots.clear();
             self.budgets.clear();
+            self.counted_inodes.clear();
         }
         // A Python program goes on after an undo.
         if self
@@ -290,6 +294,7 @@ impl RunTrash {
             self.logged_deliveries.clear();
             self.logged_directories.clear();
             self.budgets.clear();
+            self.counted_inodes.clear();
         }
         let key = (delivery.job.full_id.clone(), delivery.journal.clone());
         self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| DeliveryRecord {
@@ -472,12 +477,16 @@ impl RunTrash {
         let is_counted = [&kept, &spare_copy_path(&kept)?]
             .iter()
             .any(|it| as_std_path(it).symlink_metadata().is_ok());
-        if !is_from_undo && !is_counted {
+        let linked_inode =
+            (status.links > 1 && !status.is_directory()).then_some((device, status.inode));
+        let has_counted_name = linked_inode.is_some_and(|it| self.counted_inodes.contains(&it));
+        if !is_from_undo && !is_counted && !has_counted_name {
             let bytes = match status.is_directory() {
                 true => roots::disk_usage(as_std_path(path)),
                 false => status.disk_bytes,
             };
             self.admit(task, device, bytes)?;
+            self.counted_inodes.extend(linked_inode);
         }
         // Another process may have evicted the directory at any time.
         roots::create_private(&directory)?;
