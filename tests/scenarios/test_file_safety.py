@@ -1215,6 +1215,18 @@ class TestUndo:
         run = assert_succeeded(machine.start(line, mounts=SMALL_DISK).wait())
         assert run.stdout.split() == ["a", "z1", "z2", "z3", "z4", "z5", "z6"]
 
+    @pytest.mark.full
+    def test_original_of_a_download_survives_a_write_to_its_descriptor(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new > a"]\n'
+        machine.write({"job.toml": job, "t/a": "old\n"})
+        machine.succeed(
+            "exec 3<> t/a; swarm submit job.toml --get . --force; echo later >&3"
+        )
+
+        run = machine.run("swarm undo")
+        original = run.stderr.split("the original is `")[1].split("`")[0]
+        assert machine.succeed(f"cat {original}").stdout == "old\n"
+
     def test_undo_of_a_download_keeps_an_edited_file(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
         machine.write({"job.toml": job})

@@ -15,6 +15,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, STAGING_PREFIX, is_ignore_file};
 
+use super::apply::is_open_for_writing;
 use super::compound::database_of_journal;
 use super::trash::budget::Eviction;
 use super::trash::log::{DeliveryRecord, Original, OriginalFate, RecordedChange, TaskResultId};
@@ -136,8 +137,14 @@ impl DownloadLog {
     ) -> io::Result<()> {
         let DownloadedFile { staged, path, .. } = file;
         // A database and its journals go together or not at all.
-        let journals = file.outdated_journals.iter().map(|(_, status)| *status);
-        let bytes = journals.chain(file.replaces).map(needed_bytes).sum();
+        let journals = file
+            .outdated_journals
+            .iter()
+            .map(|(path, status)| (path, status));
+        let originals = journals.chain(file.replaces.iter().map(|status| (path, status)));
+        let bytes = originals
+            .map(|(path, status)| needed_bytes(tree, path, status))
+            .sum();
         let room = self.trash.reserve(task, path, bytes);
         room.map_err(|cause| not_kept(path, cause))?;
 
@@ -214,14 +221,15 @@ impl DownloadLog {
         status: FileStatus,
     ) -> io::Result<(WorkspacePath, Original)> {
         let counted = FileStatus {
-            disk_bytes: needed_bytes(status),
+            links: 1,
+            disk_bytes: needed_bytes(tree, path, &status),
             ..status
         };
         let kept = self
             .trash
             .allot(task, path, &counted, TrashPurpose::UnsentOriginal);
         let kept = kept.map_err(|cause| not_kept(path, cause))?;
-        if has_other_names(&status) {
+        if needs_copy(tree, path, &status) {
             let mut source = tree.open(path, OFlags::RDONLY)?;
             tree.copy_to(&mut source, &spare_copy_path(&kept)?, &status)?;
         }
@@ -263,13 +271,16 @@ impl DownloadLog {
     }
 }
 
-/// Whether an original needs a copy too, because it can still be edited through another hard link.
-fn has_other_names(file: &FileStatus) -> bool {
-    file.kind == LocalFileKind::Regular && file.links > 1
+/// Whether an original needs a copy too, because it can still be edited through another hard link or a descriptor.
+fn needs_copy(tree: &mut FileTree, path: &WorkspacePath, file: &FileStatus) -> bool {
+    file.kind == LocalFileKind::Regular && (file.links > 1 || is_open_for_writing(tree, path))
 }
 
-fn needed_bytes(file: FileStatus) -> u64 {
-    file.disk_bytes + if has_other_names(&file) { file.len } else { 0 }
+fn needed_bytes(tree: &mut FileTree, path: &WorkspacePath, file: &FileStatus) -> u64 {
+    match needs_copy(tree, path, file) {
+        true => file.disk_bytes + file.len,
+        false => file.disk_bytes,
+    }
 }
 
 fn not_kept(path: &WorkspacePath, cause: KeepError) -> io::Error {
