@@ -177,6 +177,15 @@ def dump(_):
             "touch lab/__init__.py; mv lab/*.yml .; swarm run --once 'mv *.yml lab'",
             False,
         ),
+        (
+            "mv lab/* .; rmdir lab; swarm run --once "
+            "'mkdir lab; touch lab/__init__.py; mv m.py loca?.y?l lab'",
+            False,
+        ),
+        (
+            "mv lab/*.yml ..; swarm run --once touch lab/__init__.py; mv ../*.yml lab",
+            False,
+        ),
         ("touch lab/__init__.py; swarm run --once 'echo >> lab/__init__.py'", True),
     ],
 )

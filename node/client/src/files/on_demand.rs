@@ -15,8 +15,8 @@ use std::path::{Component, Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, GIT_PATTERN_FILES, PermittedNames,
-    SYMLINKS_MAX, has_directory_marker, is_reserved_name, is_version_control_name,
+    DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, GIT_PATTERN_FILES, PYTHON_PACKAGE_MARKER,
+    PermittedNames, SYMLINKS_MAX, has_directory_marker, is_reserved_name, is_version_control_name,
 };
 use walkdir::WalkDir;
 
@@ -410,6 +410,9 @@ impl<'a> OnDemandKeeper<'a> {
             || !self.new_packages.insert(directory.clone())
         {
             return;
+        }
+        if path.file_name() == Some(PYTHON_PACKAGE_MARKER) {
+            self.keep_unshipped(path);
         }
         let mut entries = WalkDir::new(as_std_path(&directory))
             .min_depth(1)

@@ -76,6 +76,8 @@ pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// The entries that make their directory a virtual environment, which is shipped whole.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
+/// The file that makes its directory a Python package.
+pub const PYTHON_PACKAGE_MARKER: &[u8] = b"__init__.py";
 /// What a virtual environment consists of, besides the files of its packages. After
 /// `python -m venv .`, the rest of its directory is the user's project.
 pub const VENV_CHILDREN: [&str; 9] = [
@@ -388,6 +390,7 @@ impl FileSelector {
     }
 
     /// Keeps a hidden or git-ignored entry out of the package that a task is about to make of its directory.
+    /// A [`PYTHON_PACKAGE_MARKER`] stands for all such entries that its package will ever have.
     ///
     /// # Errors
     ///
@@ -403,7 +406,16 @@ impl FileSelector {
     /// Whether a path, or a directory around it, has been [kept out of packages](Self::keep_unshipped).
     pub fn is_kept_unshipped(&mut self, path: &WorkspacePath) -> bool {
         let ancestors = Vec::from_iter(self.own_ancestors(path));
-        ancestors.iter().any(|it| self.unshipped.contains(it))
+        let has_recorded_marker = |directory: &WorkspacePath| {
+            let marker = directory.join(PYTHON_PACKAGE_MARKER);
+            marker.is_ok_and(|it| self.unshipped.contains(&it))
+        };
+        let depth_in_package = ancestors.iter().rposition(has_recorded_marker);
+        let mut in_package = ancestors.iter().take(depth_in_package.unwrap_or(0));
+        in_package.any(|it| is_hidden(it) || self.is_ignored(it, local_path(it).is_dir()))
+            || ancestors.iter().any(|it| {
+                it.file_name() != Some(PYTHON_PACKAGE_MARKER) && self.unshipped.contains(it)
+            })
     }
 
     /// Like [`Self::keep_on_demand`], for every name that a file has or gets. Those that are not
