@@ -132,6 +132,28 @@ print(*swarm.map({function}, ["yp.etavirp"]))
         assert "WorkspaceError" in command.stderr, str(command)
 
 
+@pytest.mark.parametrize(
+    "path, is_sent",
+    [
+        ("../.bash_history", False),
+        ("../.config/tool/settings", False),
+        ("../.local/lib/tool/table", True),
+    ],
+)
+@pytest.mark.variants_in_full
+def test_mere_mention_sends_no_setting_from_the_home(workstations, path, is_sent):
+    main = f"""import swarm
+NOTE = {path!r}
+print(*swarm.map(lambda count: open(NOTE * count).read(), [1]))
+"""
+    with workstations.create() as workstation:
+        workstation.write({path: SECRET, "main.py": main})
+        command = workstation.run("python main.py")
+
+        assert (SECRET in command.stdout) == is_sent, str(command)
+        assert ("include=" in command.stderr) != is_sent, str(command)
+
+
 EGG_INFO = (
     "mkdir lab.egg-info; cd lab.egg-info; echo Name: lab > PKG-INFO; "
     "echo lab | tee top_level.txt > SOURCES.txt"

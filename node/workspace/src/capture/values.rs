@@ -85,7 +85,13 @@ impl WorkspacePlanner<'_> {
             matches!(value, PathValue::Mention(_)) && self.is_alias_from_task(&resolved);
         let is_chosen_by_task = is_aliased_mention
             || (!is_argument && self.is_on_demand_behind_delivered_link(&resolved));
-        if is_excluded_mention || is_chosen_by_task || self.needs_own_name(&resolved)? {
+        let is_mentioned_setting =
+            matches!(value, PathValue::Mention(_)) && self.is_home_setting(&resolved);
+        if is_excluded_mention
+            || is_mentioned_setting
+            || is_chosen_by_task
+            || self.needs_own_name(&resolved)?
+        {
             if resolved.file.is_some() {
                 uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             }
@@ -104,6 +110,17 @@ impl WorkspacePlanner<'_> {
             PathValue::Mention(_) => self.add_resolved(&resolved, WordRole::Argument, uses),
             PathValue::SearchDirectory(_) => self.add_search_directory(&resolved, uses),
         }
+    }
+
+    /// Whether an existing path is among the hidden files of the home directory, where programs keep their
+    /// settings and histories. Installed software is not.
+    fn is_home_setting(&self, resolved: &ResolvedPath) -> bool {
+        let path = &resolved.path;
+        resolved.file.is_some()
+            && self.selector.is_hidden_in_home(path)
+            && !self.selector.is_in_project(path)
+            && !path.components().any(|it| it == b"lib")
+            && !is_script(path)
     }
 
     /// A module may read a file beside it while it is imported, before any call can name that.
