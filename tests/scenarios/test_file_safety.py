@@ -4397,8 +4397,9 @@ class TestUnnamedFiles:
         machine.write({".token": "private", "../data/in": "private", "step": step})
         machine.succeed("swarm run --once sh step ../data/in")
 
-        sent = self.sent(machine, "--once 'echo \"hello world\"'")
-        assert "  hello (" not in sent and "data/in (" not in sent
+        for line in ['echo "hello world"', "ls --color=hello", "A=hello ls", "ls h*"]:
+            sent = self.sent(machine, f"--once '{line}'")
+            assert "  hello (" not in sent and "data/in (" not in sent, line
 
     def test_renamed_file_stays_on_demand_after_the_user_moves_it(self, machine):
         machine.write({".token": "private", "step": "mv .tok?n token", "d/a": "1"})

@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use swarm_protocol::workspace::WORKSPACE_PATH_BYTES_MAX;
+use swarm_protocol::workspace::{WORKSPACE_PATH_BYTES_MAX, WorkspacePath};
 
 use super::CaptureError;
 use super::file_system::{ResolvedPath, local_path};
@@ -65,8 +65,8 @@ impl WorkspacePlanner<'_> {
             || self.selector.is_behind_private_link(path, is_directory)?)
     }
 
-    /// Whether a path is excluded, is a hidden or ignored directory or one outside the project, or is a
-    /// task's name for a private file. A part of a word does not send those, since it may be any text.
+    /// Whether a path is excluded, or is a hidden or ignored directory, or one outside the project. A part
+    /// of a word does not send those, since it may be any text.
     pub(super) fn needs_whole_word(
         &mut self,
         resolved: &ResolvedPath,
@@ -83,17 +83,28 @@ impl WorkspacePlanner<'_> {
             && (!self.selector.is_in_project(path)
                 || self.selector.is_within_ignored_directory(path));
         Ok(is_private_directory
-            || self.is_alias_from_task(resolved)
             || self.selector.is_excluded(path, is_directory)?
             || self.selector.is_behind_private_link(path, is_directory)?)
     }
 
     /// Whether a task has made a path lead to a file that was hidden or git-ignored, or is outside the project.
     pub(super) fn is_alias_from_task(&mut self, resolved: &ResolvedPath) -> bool {
+        self.has_lost_private_name(resolved) || self.leaves_by_delivered_link(resolved, &[])
+    }
+
+    /// Whether an existing path is sent on demand only because of a record, such as that of its former name.
+    pub(super) fn has_lost_private_name(&mut self, resolved: &ResolvedPath) -> bool {
         let ancestors = resolved.path.ancestors();
-        let mut own_ancestors = ancestors.take_while(|it| !self.working_directory.starts_with(it));
-        own_ancestors.any(|it| self.selector.is_kept_on_demand(&it))
-            || self.leaves_by_delivered_link(resolved, &[])
+        let ancestors =
+            Vec::from_iter(ancestors.take_while(|it| !self.working_directory.starts_with(it)));
+        let is_directory = |path: &WorkspacePath| *path != resolved.path || resolved.is_directory();
+        resolved.file.is_some()
+            && ancestors
+                .iter()
+                .any(|it| self.selector.is_kept_on_demand(it))
+            && !ancestors
+                .iter()
+                .any(|it| self.selector.is_hidden_or_git_ignored(it, is_directory(it)))
     }
 
     /// Fails if an item is or lies in a credential outside the working directory that is not included.

@@ -487,7 +487,9 @@ impl WorkspacePlanner<'_> {
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         if let Some(resolved) = self.resolve_after_cd(base, text)
-            && (self.is_withheld_unless_named(&resolved)? || self.leaves_by_delivered_link(&resolved, spelled_links))
+            && (self.is_withheld_unless_named(&resolved)?
+                || self.has_lost_private_name(&resolved)
+                || self.leaves_by_delivered_link(&resolved, spelled_links))
             // These get an error that names the link.
             && self.untrusted_link(&resolved).is_none()
             && !matches!(self.classify(&resolved)?, NamedPath::Disguised { .. })
@@ -545,7 +547,10 @@ impl WorkspacePlanner<'_> {
             WordRole::Text => self.needs_whole_word(&resolved)?,
             _ => self.is_withheld_unless_named(&resolved)?,
         };
-        if !is_too_uncertain && !self.needs_own_name(&resolved)? {
+        if !is_too_uncertain
+            && !self.is_alias_from_task(&resolved)
+            && !self.needs_own_name(&resolved)?
+        {
             return self.add_known_part(&resolved, text, role, uses);
         }
         if resolved.file.is_some() {
