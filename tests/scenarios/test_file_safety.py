@@ -2461,9 +2461,12 @@ class TestLaterRuns:
         assert run.stdout == "yranac\n"
 
     @pytest.mark.full
-    def test_script_from_a_task_ships_no_personal_script_in_the_path(self, machine):
+    @pytest.mark.parametrize("line", ["backup", ". ./own.sh"])
+    def test_script_from_a_task_ships_no_personal_script_in_the_path(
+        self, machine, line
+    ):
         machine.write({"../bin/backup": "#!/bin/sh\necho canary\n", "job.sh": ""})
-        machine.write({"edit": "echo backup >> job.sh", "own.sh": "backup\n"})
+        machine.write({"edit": f"echo {line} >> job.sh", "own.sh": "backup\n"})
         machine.succeed("chmod +x ../bin/backup; swarm run --once 'sh < edit'")
 
         run = machine.run("PATH=~/bin:$PATH swarm run --once sh job.sh")

@@ -63,6 +63,8 @@ pub(super) struct ProgramSelection<'a> {
     /// The [personal scripts](Self::is_personal_script) that the project's scripts name. A task that needs
     /// one misses it, and the user decides.
     unshipped_scripts: HashSet<PathBuf>,
+    /// The user's scripts that are followed because a task's script names them.
+    scripts_chosen_by_tasks: HashSet<PathBuf>,
     visited_programs: HashSet<(PathBuf, ProgramUse)>,
     visited_prefixes: HashSet<PathBuf>,
 }
@@ -116,6 +118,7 @@ impl<'a> ProgramSelection<'a> {
             aliases: BTreeMap::new(),
             shim_targets: HashMap::new(),
             unshipped_scripts: HashSet::new(),
+            scripts_chosen_by_tasks: HashSet::new(),
             visited_programs: HashSet::new(),
             visited_prefixes: HashSet::new(),
         };

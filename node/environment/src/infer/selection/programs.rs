@@ -478,16 +478,27 @@ impl ProgramSelection<'_> {
     /// Leaves a personal script to the workspace if the mention of its `path` comes from there. Anyone may
     /// have written the project's scripts, and a mention need not be a use.
     fn note_mention(&mut self, script: &Path, path: &Path) {
+        let Some(route) = self.root.route(path) else {
+            return;
+        };
+        if self.is_in_workspace(&route.target) && self.is_chosen_by_task(script) {
+            self.scripts_chosen_by_tasks.insert(route.target.clone());
+        }
         let is_from_workspace =
             self.is_in_workspace(script) || self.unshipped_scripts.contains(script);
         if is_from_workspace
-            && let Some(route) = self.root.route(path)
             && self.is_personal_script(path, &route)
             && !self.is_on_path(&route)
             && !self.is_chosen(&route.target)
         {
             self.unshipped_scripts.insert(route.target);
         }
+    }
+
+    /// Whether a task has written a script, or one that leads to it.
+    fn is_chosen_by_task(&self, script: &Path) -> bool {
+        self.scripts_chosen_by_tasks.contains(script)
+            || self.request.shell.is_delivered_file(script)
     }
 
     /// Whether a program is a text file of the user outside any installation. Those tend to hold passwords.
@@ -515,7 +526,8 @@ impl ProgramSelection<'_> {
         // The system's interpreter brings a whole environment if it is named by its link in that.
         let outer_prefix = self.unchosen_prefix_of(path);
         if (!is_outer_file && outer_prefix.is_none())
-            || !shell.selector().may_be_delivered_script(&location)
+            || !(self.scripts_chosen_by_tasks.contains(script)
+                || shell.selector().may_be_delivered_script(&location))
         {
             return true;
         }
