@@ -4427,6 +4427,14 @@ class TestUnnamedFiles:
 
         assert "  later.state (" not in self.sent(machine, "--once true")
 
+    @pytest.mark.full
+    def test_global_patterns_outlast_a_task_in_another_project(self, machine):
+        machine.write({"../dotfiles/ignore": "*.state\n", "a.state": "private"})
+        machine.succeed("git config --global core.excludesFile ~/dotfiles/ignore")
+        machine.succeed("cd ~/dotfiles; swarm run mv {} moved ::: ignore")
+
+        assert "  a.state (" not in self.sent(machine, "--once true")
+
     @pytest.mark.parametrize("private", ["notes", ".env"])
     def test_hard_link_of_a_withheld_file_is_withheld(self, machine, private):
         machine.write({private: "private", ".swarmignore": "/notes\n", "out/a": "1"})

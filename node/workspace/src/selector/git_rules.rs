@@ -110,14 +110,26 @@ impl GitIgnoreRules {
         directories
     }
 
-    /// The contents of the files that git's settings apply to a `directory`.
-    pub(super) fn configured_patterns(&self, directory: &WorkspacePath) -> Vec<Vec<u8>> {
+    /// The files that git's settings apply to a `directory`, each with an anchor. The user's also have
+    /// the root, which stands for all other projects.
+    pub(super) fn configured_files(
+        &self,
+        directory: &WorkspacePath,
+    ) -> Vec<(WorkspacePath, PathBuf)> {
         let local = local_path(directory);
-        let user = self.user.get_or_init(ConfiguredPatterns::of_user);
-        let mut files = ConfiguredPatterns::of_work_tree(local).pattern_files;
-        files.extend(user.pattern_files.iter().map(|it| local.join(it)));
-        files.retain(|it| it.is_file());
-        files.iter().flat_map(std::fs::read).collect()
+        let repository = ConfiguredPatterns::of_work_tree(local).pattern_files;
+        let mut files = Vec::from_iter(repository.into_iter().map(|it| (directory.clone(), it)));
+        for file in &self
+            .user
+            .get_or_init(ConfiguredPatterns::of_user)
+            .pattern_files
+        {
+            files.extend(
+                [directory.clone(), WorkspacePath::root()].map(|it| (it, local.join(file))),
+            );
+        }
+        files.retain(|(_, file)| file.is_file());
+        files
     }
 
     fn global_files(&self) -> &[PathBuf] {

@@ -464,10 +464,14 @@ impl FileSelector {
         directory: &WorkspacePath,
     ) -> std::io::Result<()> {
         let records = DirectoryRecords::new(FORMER_PATTERNS_DIRECTORY);
-        let versions = self.git_rules.configured_patterns(directory);
-        versions
-            .iter()
-            .try_for_each(|it| records.add(state_directory, directory, it))
+        for (anchor, file) in self.git_rules.configured_files(directory) {
+            records.add(
+                state_directory,
+                &anchor,
+                &std::fs::read(file).unwrap_or_default(),
+            )?;
+        }
+        Ok(())
     }
 
     /// Records where exclusions lead through links, so that they still apply there once `link` has been
