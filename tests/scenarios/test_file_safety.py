@@ -4435,6 +4435,16 @@ class TestUnnamedFiles:
 
         assert "  a.state (" not in self.sent(machine, "--once true")
 
+    @pytest.mark.full
+    def test_downloaded_negation_lifts_no_pattern_after_a_rename(self, machine):
+        command = '["sh", "-c", "echo \'!*\' > .gitignore"]'
+        job = f'name = "j"\n[task.t]\ncommand = {command}\noutputs = [".gitignore"]\n'
+        machine.write({"job.toml": job, ".gitignore": "*.state\n"})
+        machine.succeed("swarm submit job.toml --get out; mv out renamed")
+        machine.succeed("test -f renamed/t/.gitignore; echo 1 > renamed/t/a.state")
+
+        assert "a.state (" not in self.sent(machine, "--once true")
+
     @pytest.mark.parametrize("private", ["notes", ".env"])
     def test_hard_link_of_a_withheld_file_is_withheld(self, machine, private):
         machine.write({private: "private", ".swarmignore": "/notes\n", "out/a": "1"})

@@ -344,7 +344,11 @@ impl DownloadTarget {
             .extension()
             .is_none_or(|it| it == "py" || it == "toml");
         let new_directory = path.ancestors().skip(1).take_while(is_new).last();
-        if let Some(directory) = new_directory.filter(|_| !is_software) {
+        // Its own record follows the renaming of the directories around it.
+        let has_patterns = path
+            .file_name()
+            .is_some_and(|it| it.eq_ignore_ascii_case(b".gitignore"));
+        if let Some(directory) = new_directory.filter(|_| !is_software && !has_patterns) {
             return match may_be_code {
                 true => self.record_directory(directory),
                 false => Ok(()),
