@@ -1246,6 +1246,7 @@ class TestUndo:
     @pytest.mark.parametrize("write", ["echo newer > a", "echo newer >> a"])
     def test_undo_restores_a_linked_file_that_was_left_unreadable(self, machine, write):
         machine.write({"a": "old\n"})
+        os.setxattr(machine.path("a"), "user.origin", b"camera")
         machine.succeed(f"ln a b; swarm run --once '{write}; chmod 000 a'")
 
         machine.succeed("swarm undo && test -r a && test a -ef b")

@@ -143,28 +143,10 @@ impl FileTree {
         path: &WorkspacePath,
         status: &FileStatus,
     ) -> io::Result<File> {
-        self.open_despite_mode(path, status, OFlags::WRONLY | OFlags::APPEND, 0o200)
-    }
-
-    /// Opens a file for reading. Makes one that a task has left unreadable readable for a moment.
-    pub(super) fn open_for_copy(
-        &mut self,
-        path: &WorkspacePath,
-        status: &FileStatus,
-    ) -> io::Result<File> {
-        self.open_despite_mode(path, status, OFlags::RDONLY, 0o400)
-    }
-
-    fn open_despite_mode(
-        &mut self,
-        path: &WorkspacePath,
-        status: &FileStatus,
-        access: OFlags,
-        permission: u32,
-    ) -> io::Result<File> {
+        let access = OFlags::WRONLY | OFlags::APPEND;
         match self.open(path, access) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                self.set_mode(path, status.mode | permission)?;
+                self.set_mode(path, status.mode | 0o200)?;
                 let opened = self.open(path, access);
                 self.set_mode(path, status.mode)?;
                 opened

@@ -60,7 +60,9 @@ impl RunReverter<'_> {
         self.report_detached_links(change, &current);
         if !self.simulate(path, Some(*old)) {
             let file = self.tree.open_for_overwrite(path, &current)?;
-            self.keep_content(change, &current, old.len)?;
+            self.while_readable(path, &current, |it| {
+                it.keep_content(change, &current, old.len)
+            })?;
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
             if !truncate_if_unchanged(&file, &current, old.len)? {
@@ -156,10 +158,11 @@ impl RunReverter<'_> {
                 .checked_sub(growth);
             let spare_bytes = spare_bytes.ok_or(io::Error::from(io::ErrorKind::StorageFull))?;
             if !is_half_restored {
-                match current.len.max(current.disk_bytes) <= spare_bytes {
-                    true => self.keep_content(change, &current, 0)?,
-                    false => self.keep_content_elsewhere(path, &current, 0)?,
-                }
+                let fits = current.len.max(current.disk_bytes) <= spare_bytes;
+                self.while_readable(path, &current, |reverter| match fits {
+                    true => reverter.keep_content(change, &current, 0),
+                    false => reverter.keep_content_elsewhere(path, &current, 0),
+                })?;
             }
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
@@ -286,6 +289,20 @@ impl RunReverter<'_> {
         }
     }
 
+    /// Makes a file that a task has left unreadable readable for one step. That covers its extended attributes.
+    fn while_readable(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        step: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if status.mode & 0o400 != 0 || self.tree.set_mode(path, status.mode | 0o400).is_err() {
+            return step(self);
+        }
+        let result = step(self);
+        result.and(self.tree.set_mode(path, status.mode))
+    }
+
     /// Copies to the trash what a task wrote after `offset`.
     fn keep_content(
         &mut self,
@@ -300,7 +317,7 @@ impl RunReverter<'_> {
             .trash
             .allot(change.task, change.path, status, TrashPurpose::Undo);
         let kept = kept.map_err(io::Error::other)?;
-        let mut file = self.tree.open_for_copy(change.path, status)?;
+        let mut file = self.tree.open(change.path, OFlags::RDONLY)?;
         file.seek(SeekFrom::Start(offset))?;
         match self.tree.copy_to(&mut file, &kept, status) {
             Err(error)
@@ -323,7 +340,7 @@ impl RunReverter<'_> {
         status: &FileStatus,
         offset: u64,
     ) -> io::Result<()> {
-        let mut file = self.tree.open_for_copy(path, status)?;
+        let mut file = self.tree.open(path, OFlags::RDONLY)?;
         let (device, len) = (file.metadata()?.dev(), status.len.saturating_sub(offset));
         let has_room = |directory: &&Path| {
             directory.metadata().is_ok_and(|it| it.dev() != device)
