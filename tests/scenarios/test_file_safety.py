@@ -1216,6 +1216,16 @@ class TestUndo:
         assert run.stdout.split() == ["a", "z1", "z2", "z3", "z4", "z5", "z6"]
 
     @pytest.mark.full
+    def test_file_that_two_runs_have_kept_is_counted_once(self, machine):
+        line = """
+            cd d; head -c 2M /dev/zero > a; head -c 2500K /dev/zero > z1; ln z1 z2
+            swarm run --name first rm ::: a; swarm run rm ::: z1; swarm run rm ::: z2
+            swarm undo first && test -s a
+        """
+
+        assert_succeeded(machine.start(line, mounts=SMALL_DISK).wait())
+
+    @pytest.mark.full
     def test_original_of_a_download_survives_a_write_to_its_descriptor(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new > a"]\n'
         machine.write({"job.toml": job, "t/a": "old\n"})

@@ -235,8 +235,7 @@ impl TrashBudget {
     }
 
     fn must_evict(&self) -> bool {
-        !self.others.is_empty()
-            && DiskSpace::of(&self.roots[0]).is_ok_and(|it| self.exceeds_limit(&it))
+        !self.others.is_empty() && self.excess_bytes() > 0
     }
 
     /// Does not use the cache, which would be out of date after the next file.
@@ -272,19 +271,37 @@ impl TrashBudget {
         sent_bytes > 0
     }
 
-    fn exceeds_limit(&self, space: &DiskSpace) -> bool {
+    fn excess_bytes(&self) -> u64 {
+        let Ok(space) = DiskSpace::of(&self.roots[0]) else {
+            return 0;
+        };
         // A run that keeps nothing deletes no originals merely because something else has filled the disk.
         let limit = match self.own_bytes {
             0 => space.trash_share(),
             _ => space.trash_limit(),
         };
-        self.own_bytes + self.others_bytes > limit
+        (self.own_bytes + self.others_bytes).saturating_sub(limit)
+    }
+
+    /// By how much the sizes of the runs exceed that of the trash, since several have links to one file.
+    fn measure_overcount(&self) -> u64 {
+        let used_bytes = self.roots.iter().map(|it| roots::disk_usage(it)).sum();
+        (self.measure_own() + self.others_bytes).saturating_sub(used_bytes)
     }
 
     fn evict_excess(&mut self) {
-        while DiskSpace::of(&self.roots[0]).is_ok_and(|it| self.exceeds_limit(&it))
-            && self.evict_oldest()
-        {}
+        let mut may_overcount = true;
+        while self.must_evict() {
+            let overcount = if may_overcount {
+                self.measure_overcount()
+            } else {
+                0
+            };
+            may_overcount = overcount > 0;
+            if self.excess_bytes() <= overcount || !self.evict_oldest() {
+                break;
+            }
+        }
     }
 
     /// Returns whether there was another candidate. The first call only corrects the sizes, since the
