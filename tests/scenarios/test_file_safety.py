@@ -1237,6 +1237,15 @@ class TestUndo:
         original = run.stderr.split("the original is `")[1].split("`")[0]
         assert machine.succeed(f"cat {original}").stdout == "old\n"
 
+    @pytest.mark.full
+    def test_repeated_undo_keeps_the_time_that_another_has_restored(self, machine):
+        machine.succeed("echo 0 > a; touch -d @5 .")
+        machine.succeed("swarm run --name first --once 'echo 1 > a'")
+        machine.succeed("swarm run --once 'echo 2 > a'; swarm undo")
+        machine.succeed("swarm undo first && test $(stat -c %Y .) = 5")
+
+        assert machine.succeed("swarm undo; stat -c %Y .").stdout == "5\n"
+
     def test_undo_of_a_download_keeps_an_edited_file(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
         machine.write({"job.toml": job})

@@ -9,7 +9,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::attributes::{FileAttributes, has_user_attributes};
 use crate::files::trash::log::{
-    DirectoryState, RecordState, RecordedChange, TaskResultId, UndoRecord,
+    DirectoryState, LogEntry, RecordState, RecordedChange, TaskResultId, UndoRecord,
 };
 use crate::files::trash::roots::is_mount_point;
 use crate::files::trash::{hash_names, hash_stamps};
@@ -193,6 +193,8 @@ impl RunReverter<'_> {
 
     /// Gives each directory that has its former entries again its former time.
     pub(super) fn restore_directories(&mut self) {
+        // This only finishes an interrupted undo. An older time is from the undo of an earlier run.
+        let is_repeated = !self.entries.iter().any(LogEntry::is_pending_change);
         for entry in self.entries.iter().rev() {
             let UndoRecord::Directory(DirectoryState {
                 path,
@@ -205,10 +207,11 @@ impl RunReverter<'_> {
             };
             // The directory may be gone, or belong to another user.
             let _ = self.discard_temporary_files(path);
-            let has_other_time = self
-                .tree
-                .status(path)
-                .is_ok_and(|it| it.is_some_and(|it| it.modified != *modified));
+            let has_other_time = self.tree.status(path).is_ok_and(|it| {
+                it.is_some_and(|it| {
+                    it.modified > *modified || (!is_repeated && it.modified < *modified)
+                })
+            });
             if !has_other_time {
                 continue;
             }
