@@ -1246,6 +1246,16 @@ class TestUndo:
 
         assert machine.succeed("swarm undo; stat -c %Y .").stdout == "5\n"
 
+    @pytest.mark.full
+    def test_sparse_original_is_kept_by_its_disk_usage(self, machine):
+        line = """
+            cd d; echo start > a; truncate -s 11M a; echo middle >> a; truncate -s 22M a
+            ln a b; sha1sum a b > ~/sums
+            swarm run --once 'echo new > a' && swarm undo && sha1sum -c ~/sums
+        """
+
+        assert_succeeded(machine.start(line, mounts=SMALL_DISK).wait())
+
     def test_undo_of_a_download_keeps_an_edited_file(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
         machine.write({"job.toml": job})

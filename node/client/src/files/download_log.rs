@@ -278,7 +278,7 @@ fn needs_copy(tree: &mut FileTree, path: &WorkspacePath, file: &FileStatus) -> b
 
 fn needed_bytes(tree: &mut FileTree, path: &WorkspacePath, file: &FileStatus) -> u64 {
     match needs_copy(tree, path, file) {
-        true => file.disk_bytes + file.len,
+        true => 2 * file.disk_bytes,
         false => file.disk_bytes,
     }
 }

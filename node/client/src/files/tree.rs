@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt};
@@ -178,7 +178,7 @@ impl FileTree {
         let _left_by_an_interrupted_copy = self.remove_file(path);
         let mut file = self.create(path)?;
         let mut copy = || {
-            io::copy(source, &mut file)?;
+            copy_with_holes(source, &mut file)?;
             FileAttributes::read(source)?.apply(&file)?;
             self.set_mode(path, status.mode | 0o400)?;
             self.set_modified(path, status.modified)
@@ -585,6 +585,33 @@ pub(super) fn as_std_path(path: &WorkspacePath) -> &Path {
 
 pub(super) fn to_workspace_path(path: &Path) -> io::Result<WorkspacePath> {
     WorkspacePath::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
+}
+
+/// Copies the rest of `source` to an empty file, which gets the same holes and so takes no more space.
+fn copy_with_holes(source: &mut File, copy: &mut File) -> io::Result<()> {
+    let metadata = source.metadata()?;
+    if metadata.blocks().saturating_mul(512) >= metadata.len() {
+        return io::copy(source, copy).map(drop);
+    }
+    let start = source.stream_position()?;
+    let mut position = start;
+    loop {
+        let data_start = match fs::seek(&*source, fs::SeekFrom::Data(position)) {
+            Ok(offset) => offset,
+            Err(Errno::NXIO) => return copy.set_len(metadata.len().max(position) - start),
+            // The file system does not tell where its holes are.
+            Err(_) => {
+                source.seek(SeekFrom::Start(position))?;
+                return io::copy(source, copy).map(drop);
+            }
+        };
+        let data_end = fs::seek(&*source, fs::SeekFrom::Hole(data_start))?;
+        source.seek(SeekFrom::Start(data_start))?;
+        copy.seek(SeekFrom::Start(data_start - start))?;
+        let len = data_end.saturating_sub(data_start).max(1);
+        io::copy(&mut (&*source).take(len), copy)?;
+        position = data_start + len;
+    }
 }
 
 /// Whether `file` has the first `len` bytes of `expected` at `offset`.

@@ -404,21 +404,20 @@ impl ChangeApplier {
         })
     }
 
-    /// A copy needs room of its own, and has no holes.
+    /// A copy needs room of its own.
     fn allot_copy(
         &self,
         context: &PlanContext<'_>,
         path: &WorkspacePath,
         status: &FileStatus,
     ) -> Result<WorkspacePath, KeepError> {
-        let dense = FileStatus {
+        let copy = FileStatus {
             links: 1,
-            disk_bytes: status.disk_bytes.max(status.len),
             ..*status
         };
         self.trash
             .lock()
-            .allot(context.id, path, &dense, TrashPurpose::SentOriginal)
+            .allot(context.id, path, &copy, TrashPurpose::SentOriginal)
     }
 
     pub(super) fn make_room_for_copy(&mut self, path: &WorkspacePath, status: &FileStatus) {

@@ -105,12 +105,8 @@ impl ChangeApplier {
         file: &ObsoleteFile,
         status: FileStatus,
     ) -> Result<Original, KeepError> {
-        // Its other links change with it, so they do not count as copies. The copy has no holes.
-        let unlinked = FileStatus {
-            links: 1,
-            disk_bytes: status.disk_bytes.max(status.len),
-            ..status
-        };
+        // Its other links change with it, so they do not count as copies.
+        let unlinked = FileStatus { links: 1, ..status };
         let mut original = self.plan_fate(context, path, unlinked, file, None)?;
         if let OriginalFate::Kept(kept) = &original.fate {
             let source = self.tree.open(path, OFlags::RDONLY);

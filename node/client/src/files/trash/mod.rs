@@ -529,7 +529,7 @@ impl RunTrash {
     pub(super) fn before_copy(&mut self, path: &WorkspacePath, status: &FileStatus) {
         let directory = path.parent().unwrap_or_else(WorkspacePath::root);
         if let Ok((_, budget)) = self.open_root(&directory) {
-            budget.before_copy(status.len);
+            budget.before_copy(status.disk_bytes);
         }
     }
 

@@ -1920,8 +1920,12 @@ fn copy_of_a_sparse_original_does_not_overfill_the_trash() {
 
     let mut applier = run.open();
     applier.apply(vec![run.result(0).overwrite("a", "1").changes()]);
-    assert!(applier.take_warnings()[0].contains("not kept"));
-    assert!(run.trashed_files().is_empty());
+    assert_eq!(applier.take_warnings(), NO_PROBLEMS);
+    assert_eq!(run.trashed_files().len(), 1);
+    let entries = walkdir::WalkDir::new(run.local("")).into_iter().flatten();
+    let files = entries.map(|it| it.metadata().unwrap());
+    let copies = files.filter(|it| it.len() == 200 << 10);
+    assert_eq!(Vec::from_iter(copies.map(|it| it.blocks())), [0]);
 }
 
 #[test]
