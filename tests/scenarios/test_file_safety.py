@@ -4475,6 +4475,17 @@ class TestUnnamedFiles:
 
         assert "a.state (" not in self.sent(machine, "--once true")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("private", ["notes", ".env"])
+    def test_hard_link_stays_withheld_after_a_task_removes_its_private_name(
+        self, machine, private
+    ):
+        machine.write({private: "private", ".swarmignore": "/notes\n", "out/a": "1"})
+        machine.write({"step": f"rm {private}"})
+        machine.succeed(f"ln {private} out/link; swarm run --once sh step")
+
+        assert "  out/link (" not in self.sent(machine, "ls ::: out")
+
     @pytest.mark.parametrize("private", ["notes", ".env"])
     def test_hard_link_of_a_withheld_file_is_withheld(self, machine, private):
         machine.write({private: "private", ".swarmignore": "/notes\n", "out/a": "1"})

@@ -16,7 +16,8 @@ use std::path::{Component, Path, PathBuf};
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
     DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, GIT_PATTERN_FILES, PYTHON_PACKAGE_MARKER,
-    PermittedNames, SYMLINKS_MAX, has_directory_marker, is_reserved_name, is_version_control_name,
+    PermittedNames, SYMLINKS_MAX, WithheldFileReason, has_directory_marker, is_reserved_name,
+    is_version_control_name,
 };
 use walkdir::WalkDir;
 
@@ -354,7 +355,13 @@ impl<'a> OnDemandKeeper<'a> {
                     && file.is_file()
                     && self.selector.is_private_entry(path, false) =>
             {
-                self.keep_inode(&file, PermittedNames::All);
+                let names = match self.selector.withholds_entry(path, false, None) {
+                    Ok(Some(WithheldFileReason::Credential | WithheldFileReason::Excluded)) => {
+                        PermittedNames::Only(path)
+                    }
+                    _ => PermittedNames::All,
+                };
+                self.keep_inode(&file, names);
             }
             _ => {}
         }
