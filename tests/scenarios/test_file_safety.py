@@ -4476,6 +4476,14 @@ class TestUnnamedFiles:
         assert "a.state (" not in self.sent(machine, "--once true")
 
     @pytest.mark.full
+    def test_global_patterns_outlast_a_link_on_their_way(self, machine):
+        machine.write({"../dot/v1/ignore": "*.state\n", "a.state": "private"})
+        machine.succeed("git config --global core.excludesFile ~/dot/current/ignore")
+        machine.succeed("cd ~/dot; ln -s v1 current; swarm run --once rm current")
+
+        assert "  a.state (" not in self.sent(machine, "--once true")
+
+    @pytest.mark.full
     @pytest.mark.parametrize("private", ["notes", ".env"])
     def test_hard_link_stays_withheld_after_a_task_removes_its_private_name(
         self, machine, private

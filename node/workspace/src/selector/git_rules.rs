@@ -19,7 +19,7 @@ use super::git_config::ConfiguredPatterns;
 use super::path_records::PathRecords;
 use super::{
     DELIVERED_SCRIPTS_DIRECTORY, FORMER_PATTERNS_DIRECTORY, git_syntax, identities_behind,
-    local_path,
+    links_on_the_way, local_path,
 };
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
@@ -29,7 +29,7 @@ pub(super) struct GitIgnoreRules {
     project: WorkspacePath,
     /// What the system and the user configure. Read when first needed.
     user: OnceLock<ConfiguredPatterns>,
-    /// The files of that, as written and by their real locations.
+    /// The files of that, as written and by their real locations, and the links on the way.
     global_files: OnceLock<Vec<PathBuf>>,
     /// The patterns of each directory that has been examined.
     patterns: HashMap<(WorkspacePath, Spelling), DirectoryPatterns>,
@@ -136,10 +136,14 @@ impl GitIgnoreRules {
         self.global_files.get_or_init(|| {
             let user = self.user.get_or_init(ConfiguredPatterns::of_user);
             let files = user.settings_files.iter().chain(&user.pattern_files);
-            files
-                .flat_map(|path| [path.canonicalize().ok(), Some(path.clone())])
-                .flatten()
-                .collect()
+            let mut paths = Vec::new();
+            for path in files {
+                let links = links_on_the_way(path).into_iter();
+                paths.extend(links.map(|(link, _)| local_path(&link).to_owned()));
+                paths.extend(path.canonicalize());
+                paths.push(path.clone());
+            }
+            paths
         })
     }
 
