@@ -2505,6 +2505,14 @@ class TestLaterRuns:
         assert own.stdout == "canary\n"
 
     @pytest.mark.full
+    def test_script_that_the_user_makes_executable_ships_no_outside_file(self, machine):
+        machine.write({"edit": "printf '#!/bin/sh\\n../tool\\n' > job.cmd"})
+        machine.succeed("cp /bin/true ../tool; swarm run --once 'sh < edit'")
+
+        run = machine.run("chmod +x job.cmd; swarm run --once ./job.cmd")
+        assert_failed(run, "a task may have written its name")
+
+    @pytest.mark.full
     def test_conflict_copy_ships_no_outside_file(self, machine):
         machine.write({"../own.sh": "#!/bin/sh\necho canary\n"})
         machine.write(
@@ -4474,6 +4482,17 @@ class TestUnnamedFiles:
         machine.succeed("test -f renamed/t/.gitignore; echo 1 > renamed/t/a.state")
 
         assert "a.state (" not in self.sent(machine, "--once true")
+
+    @pytest.mark.full
+    def test_file_from_a_task_brings_no_ignored_sidecar(self, machine):
+        machine.write({"own.shp": "1", "own.dbf": "2", "pay.dbf": "private"})
+        machine.write(
+            {".gitignore": "*.dbf\n", "step": "touch pay.shp new.shp new.dbf"}
+        )
+        machine.succeed("swarm run --once sh step")
+
+        sent = self.sent(machine, "wc ::: *.shp")
+        assert "own.dbf (" in sent and "new.dbf (" in sent and "pay.dbf (" not in sent
 
     @pytest.mark.full
     def test_global_patterns_outlast_a_link_on_their_way(self, machine):

@@ -71,6 +71,7 @@ pub use self::misses::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_ENTRIES_MAX, AddedFiles, Addition, MissChecker, MissHandling,
     MissedPath, PathToAskFor, TaskMisses, WorkspaceAdjustments,
 };
+pub(crate) use self::named::is_index_or_indexed;
 pub use self::named::{has_script_extension, is_script};
 use self::plan::{PathUse, WorkspacePlanner, paths_used_as};
 pub use self::programs::{InvokedPrograms, TaskInput};

@@ -640,7 +640,10 @@ impl WorkspacePlanner<'_> {
                 || self.selector.is_in_project(&target.path)
                 || target.path.parent() == named_target.parent();
             // A task can give its file the name of any other's companion.
-            let is_chosen_by_name = !self.selector.is_in_project(path)
+            let is_private = !self.selector.is_in_project(path)
+                || self.selector.is_sent_on_demand(&sidecar, false)
+                || self.selector.is_in_on_demand_directory(&sidecar);
+            let is_chosen_by_name = is_private
                 && self.selector.is_delivered_file(path)
                 && !self.selector.is_delivered_file(&sidecar);
             let is_sent = is_near
@@ -914,6 +917,14 @@ pub fn is_script(path: &WorkspacePath) -> bool {
 /// Like [`is_script`], for any text.
 pub fn has_script_extension(name: &[u8]) -> bool {
     has_extension(name, SCRIPT_EXTENSIONS)
+}
+
+/// Whether a name is that of an index, or of a file whose index has another extension.
+pub(crate) fn is_index_or_indexed(name: &[u8]) -> bool {
+    has_index_extension(name)
+        || INDEX_EXTENSIONS
+            .iter()
+            .any(|(format, _)| has_extension(name, format))
 }
 
 fn has_index_extension(name: &[u8]) -> bool {

@@ -61,7 +61,7 @@ pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
 pub use self::private_links::PRIVATE_LINKS_DIRECTORY;
 use self::private_links::PrivateLinks;
-use crate::capture::WORKING_DIRECTORY_ENTRIES_MAX;
+use crate::capture::{WORKING_DIRECTORY_ENTRIES_MAX, is_index_or_indexed, is_script};
 use crate::state::{TEMPORARY_DIRECTORY_PREFIX, is_client_directory};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
@@ -502,7 +502,8 @@ impl FileSelector {
         self.ignore_rules.record_locations(state_directory, link)
     }
 
-    /// Records that a task has chosen the content of a file, if that may be run, submitted, or select software.
+    /// Records that a task has chosen the content of a file, if that may be run or submitted, or select software
+    /// or sidecars.
     ///
     /// # Errors
     ///
@@ -514,8 +515,7 @@ impl FileSelector {
         is_executable: bool,
     ) -> std::io::Result<()> {
         let local = local_path(path);
-        // The user may make a file without an extension executable.
-        let is_script = is_executable || has_shell_extension(local) || local.extension().is_none();
+        let is_script = is_executable || is_named_like_program(path);
         // These name their dependencies.
         let is_module = local.extension().is_some_and(|it| it == "py")
             || (local.file_name().and_then(OsStr::to_str))
@@ -528,8 +528,15 @@ impl FileSelector {
         let may_be_job = local
             .extension()
             .is_some_and(|it| it == "toml" || (it == "json" && local.exists()));
+        let has_sidecars = path.file_name().is_some_and(is_index_or_indexed);
         // Only in the project does a file without a record count as a task's.
-        match is_script || is_module || is_version_file || may_be_job || !self.is_in_project(path) {
+        match is_script
+            || is_module
+            || is_version_file
+            || may_be_job
+            || has_sidecars
+            || !self.is_in_project(path)
+        {
             true => self.delivered_scripts.add(state_directory, path),
             false => Ok(()),
         }
@@ -556,8 +563,10 @@ impl FileSelector {
     /// that also holds for the files of which no delivery [is recorded](Self::note_delivered_file).
     pub fn may_be_delivered_script(&mut self, script: &WorkspacePath) -> bool {
         let local = local_path(script);
+        // The user may have made a task's file executable, so its mode alone proves nothing.
+        let is_executable = local.metadata().is_ok_and(|it| it.mode() & 0o111 != 0);
         let is_recordable =
-            has_shell_extension(local) || local.metadata().is_ok_and(|it| it.mode() & 0o111 != 0);
+            has_shell_extension(local) || (is_executable && is_named_like_program(script));
         // The record would have the name under which a task has written it.
         let has_other_name = local.metadata().is_ok_and(|it| it.nlink() > 1);
         // A conflict copy has a task's content, whose record names the original.
@@ -1326,6 +1335,12 @@ pub fn is_ignore_file(path: &WorkspacePath) -> bool {
 pub fn has_shell_extension(path: &Path) -> bool {
     path.extension()
         .is_some_and(|extension| SHELL_SCRIPT_EXTENSIONS.iter().any(|it| extension == *it))
+}
+
+/// Whether a file has no extension, or that of a script.
+fn is_named_like_program(path: &WorkspacePath) -> bool {
+    let local = local_path(path);
+    local.extension().is_none() || has_shell_extension(local) || is_script(path)
 }
 
 /// Whether a name is that of a trash, or of a temporary file of a delivery.
