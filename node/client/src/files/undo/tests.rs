@@ -81,6 +81,25 @@ fn undo_that_is_killed_at_any_point_is_finished_by_repeating_it() {
 }
 
 #[test]
+fn repeated_undo_restores_a_directory_time_in_the_future() {
+    let future = std::time::UNIX_EPOCH + std::time::Duration::from_secs(4_000_000_000);
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1");
+        let directory = File::open(run.local("")).unwrap();
+        directory.set_modified(future).unwrap();
+        run.apply(&[&run.result(0).remove("a")]);
+
+        let has_finished = run_until_point(points, || undo_latest(&run));
+        undo_latest(&run);
+        let modified = directory.metadata().unwrap().modified().unwrap();
+        assert_eq!(modified, future, "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
 fn later_edit_of_any_file_survives() {
     let delivered = varied_files(TestRun::new());
     apply_varied_changes(&delivered);

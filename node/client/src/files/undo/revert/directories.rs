@@ -9,7 +9,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::attributes::{FileAttributes, has_user_attributes};
 use crate::files::trash::log::{
-    DirectoryState, LogEntry, RecordState, RecordedChange, TaskResultId, UndoRecord,
+    DirectoryState, RecordState, RecordedChange, TaskResultId, UndoRecord,
 };
 use crate::files::trash::roots::is_mount_point;
 use crate::files::trash::{hash_names, hash_stamps};
@@ -193,8 +193,6 @@ impl RunReverter<'_> {
 
     /// Gives each directory that has its former entries again its former time.
     pub(super) fn restore_directories(&mut self) {
-        // This only finishes an interrupted undo. An older time is from the undo of an earlier run.
-        let is_repeated = !self.entries.iter().any(LogEntry::is_pending_change);
         for entry in self.entries.iter().rev() {
             let UndoRecord::Directory(DirectoryState {
                 path,
@@ -207,12 +205,11 @@ impl RunReverter<'_> {
             };
             // The directory may be gone, or belong to another user.
             let _ = self.discard_temporary_files(path);
-            let has_other_time = self.tree.status(path).is_ok_and(|it| {
-                it.is_some_and(|it| {
-                    it.modified > *modified || (!is_repeated && it.modified < *modified)
-                })
-            });
-            if !has_other_time {
+            let has_other_time = self
+                .tree
+                .status(path)
+                .is_ok_and(|it| it.is_some_and(|it| it.modified != *modified));
+            if entry.state == RecordState::Undone || !has_other_time {
                 continue;
             }
             let restored = match hash_names(&mut self.tree, path) {
@@ -229,6 +226,18 @@ impl RunReverter<'_> {
                 ));
             }
         }
+    }
+
+    /// Keeps a repeated undo from setting the times again, after that of an earlier run has restored older ones.
+    pub(super) fn mark_directories_restored(&self) -> io::Result<()> {
+        for entry in self.entries.iter().rev() {
+            if matches!(entry.record, UndoRecord::Directory(_))
+                && entry.state != RecordState::Undone
+            {
+                self.log.set_state(entry.offset, RecordState::Undone)?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes what an interrupted delivery has left in a directory.

@@ -301,6 +301,9 @@ impl<'a> RunReverter<'a> {
                     .warnings
                     .push(format!("the undo may not survive a power failure: {error}"));
             }
+            if self.report.skipped.is_empty() {
+                self.mark_directories_restored()?;
+            }
             self.log.file.sync_data()?;
             // An earlier undo may have been killed before it could name them.
             self.report_overflow_files();
