@@ -154,6 +154,21 @@ print(*swarm.map(lambda count: open(NOTE * count).read(), [1]))
         assert ("include=" in command.stderr) != is_sent, str(command)
 
 
+@pytest.mark.full
+def test_argument_that_is_a_link_from_a_task_sends_no_hidden_directory(workstations):
+    main = """import os, swarm
+has_content = lambda name: os.stat(os.path.join(name, "a")).st_blocks > 0
+print(*swarm.map(has_content, ["train"]), *swarm.map(has_content, [".private"]))
+"""
+    files = {".private/a": SECRET, "step": "ln -s .priv?te train", "main.py": main}
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed("swarm run --once sh step")
+        command = workstation.run("python main.py")
+
+        assert command.stdout == "False True\n", str(command)
+
+
 EGG_INFO = (
     "mkdir lab.egg-info; cd lab.egg-info; echo Name: lab > PKG-INFO; "
     "echo lab | tee top_level.txt > SOURCES.txt"

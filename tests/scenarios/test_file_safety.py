@@ -4484,6 +4484,15 @@ class TestUnnamedFiles:
         assert "a.state (" not in self.sent(machine, "--once true")
 
     @pytest.mark.full
+    @pytest.mark.parametrize("target", [".priv?te", ".priv?te/a"])
+    def test_included_link_from_a_task_sends_no_hidden_file(self, machine, target):
+        machine.write({".private/a": "private", "step": f"ln -s {target} out"})
+        machine.succeed("swarm run --once sh step")
+
+        assert ".private/a (" not in self.sent(machine, "--include out --once true")
+        assert ".private/a (" in self.sent(machine, "--include .private --once true")
+
+    @pytest.mark.full
     def test_file_from_a_task_brings_no_ignored_sidecar(self, machine):
         machine.write({"own.shp": "1", "own.dbf": "2", "pay.dbf": "private"})
         machine.write(

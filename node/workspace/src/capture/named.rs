@@ -197,10 +197,7 @@ impl WorkspacePlanner<'_> {
         if resolved.is_directory() && resolved.path.mount_point().is_none() {
             return Err(CaptureError::SystemDirectory(resolved.path));
         }
-        if resolved.is_directory()
-            && !self.is_protected(&resolved.path)
-            && !self.is_named_by_task(&resolved)
-        {
+        if resolved.is_directory() && !self.is_protected(&resolved.path) {
             self.add_tree(&resolved, uses)?;
         }
         let paths = resolved.link.iter().chain([&resolved.path]);
@@ -232,7 +229,7 @@ impl WorkspacePlanner<'_> {
                 self.add_tree(&resolved, &mut uses)?;
             } else if is_system_path {
                 self.add_system_file(&resolved)?;
-            } else if resolved.is_file() {
+            } else if resolved.is_file() && !self.is_named_by_task(&resolved) {
                 self.check_file_location(&resolved.path)?;
                 self.send(resolved.path, PathUse::Sent, &mut uses);
             }
@@ -684,13 +681,18 @@ impl WorkspacePlanner<'_> {
                 .is_some())
     }
 
-    /// Sends a named directory. What the selector withholds in it becomes a placeholder.
+    /// Sends a named directory. What the selector withholds in it becomes a placeholder. One that a
+    /// task's link has chosen is only listed, so that a task which needs its files asks for them.
     pub(super) fn add_tree(
         &mut self,
         resolved: &ResolvedPath,
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         let root = &resolved.path;
+        if self.is_named_by_task(resolved) {
+            self.parent_directories.insert(root.clone());
+            return Ok(());
+        }
         let links = self.file_system.links_of(resolved);
         self.selector.apply_patterns_through(&links);
         let mut pending = vec![(root.clone(), false)];
