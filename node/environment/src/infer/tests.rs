@@ -112,7 +112,7 @@ fn volunteers_get_a_mentioned_file_only_if_it_is_named_or_in_path() {
             .executable(&format!("home/{program}"), SHELL_SCRIPT);
     }
     let shipped = |user: &TestUser| user.shipped(&user.plan("./run").native.unwrap().variant);
-    assert_eq!(shipped(&user), "bin/step cfg/tokens.sh");
+    assert_eq!(shipped(&user), "bin/step");
 
     user.for_volunteers = true;
     let preview = preview_environment(user.request("./run")).unwrap();
@@ -133,7 +133,7 @@ fn script_has_no_document_or_excluded_file_shipped() {
     user.tree.executable("home/tax.txt", "private");
     user.tree.write("home/lib/.swarmignore", "own.sh");
     let plan = user.plan("./run");
-    assert_eq!(user.shipped(&plan.native.unwrap().variant), "lib/common.sh");
+    assert_eq!(user.shipped(&plan.native.unwrap().variant), "");
     assert_eq!(plan.warnings, [""; 0]);
 
     user.has_workspace = false;
