@@ -2513,6 +2513,22 @@ class TestLaterRuns:
         assert_failed(run, "a task may have written its name")
 
     @pytest.mark.full
+    @pytest.mark.parametrize("environment", ["client/v", "../other"])
+    @pytest.mark.parametrize(
+        "edit", ["echo {}/bin/python -V > job.sh", "ln -s {}/bin/python tool"]
+    )
+    def test_task_ships_no_excluded_or_outside_environment(
+        self, machine, environment, edit
+    ):
+        machine.write({".swarmignore": "client/\n", "job.sh": "./tool -V\n"})
+        machine.write({"edit": edit.format(environment)})
+        machine.succeed(f"/usr/bin/python3 -m venv --without-pip {environment}")
+        machine.succeed("swarm run --once 'sh < edit'")
+
+        run = machine.succeed("swarm run --dry-run --once sh job.sh")
+        assert "a task may have written its name" in run.stderr
+
+    @pytest.mark.full
     def test_conflict_copy_ships_no_outside_file(self, machine):
         machine.write({"../own.sh": "#!/bin/sh\necho canary\n"})
         machine.write(

@@ -510,8 +510,9 @@ impl ProgramSelection<'_> {
             && !is_shim(program, shell)
     }
 
-    /// Whether a `script` may have a file shipped by naming its path. One that a task has written cannot
-    /// choose among the user's files outside the project. Reports it if not.
+    /// Whether a `script` may have a file shipped by naming its path. A task that has written it, or a
+    /// link on that path, cannot choose among the user's files outside the project, nor an excluded
+    /// installation. Reports it if not.
     pub(super) fn accepts_mention(&mut self, script: &Path, path: &Path) -> bool {
         let Some(route) = self.root.route(path).filter(|_| !is_system_path(script)) else {
             return true;
@@ -524,17 +525,25 @@ impl ProgramSelection<'_> {
             && !self.is_chosen(&route.target)
             && (!self.is_on_path(&route) || self.is_personal_script(path, &route));
         // The system's interpreter brings a whole environment if it is named by its link in that.
-        let outer_prefix = self.unchosen_prefix_of(path);
-        if (!is_outer_file && outer_prefix.is_none())
-            || !(self.scripts_chosen_by_tasks.contains(script)
-                || shell.selector().may_be_delivered_script(&location))
-        {
+        let unchosen_prefix = self.unchosen_prefix_of(path);
+        let outer_prefix = unchosen_prefix
+            .clone()
+            .filter(|it| shell.is_outside_project(it));
+        let excluded_prefix = unchosen_prefix.filter(|it| withholds_unnamed(shell, it).is_some());
+        if !is_outer_file && outer_prefix.is_none() && excluded_prefix.is_none() {
+            return true;
+        }
+        let is_from_task = self.is_chosen_by_task(script) || self.has_delivered_link(&route);
+        // Users often exclude the environment of their project, so that takes more than a suspicion.
+        let is_suspect = (is_outer_file || outer_prefix.is_some())
+            && shell.selector().may_be_delivered_script(&location);
+        if !is_from_task && !is_suspect {
             return true;
         }
         // Any other file is left to the workspace in any case.
         let format = ProgramFormat::read(&route.target).unwrap_or(ProgramFormat::Data);
-        if self.is_shippable_program(&route, &format) {
-            let omitted = outer_prefix.filter(|_| !is_outer_file);
+        if excluded_prefix.is_some() || self.is_shippable_program(&route, &format) {
+            let omitted = outer_prefix.or(excluded_prefix).filter(|_| !is_outer_file);
             self.warnings.insert(format!(
                 "`{}` is not shipped, because a task may have written its name into `{}`; \
                  name it in the `with` option if tasks need it",
@@ -545,8 +554,8 @@ impl ProgramSelection<'_> {
         false
     }
 
-    /// The installation that would be shipped with a program, if it is outside the project, and the
-    /// user has neither named it nor put the program on `PATH`.
+    /// The installation that would be shipped with a program, if the user has neither named it nor
+    /// put the program on `PATH`.
     fn unchosen_prefix_of(&self, program: &Path) -> Option<PathBuf> {
         let shell = self.request.shell;
         let real_prefix_of = |program: &Path| {
@@ -564,6 +573,6 @@ impl ProgramSelection<'_> {
             || shell.is_tool_directory(&prefix.join("bin"))
             || self.is_named(&prefix)
             || chosen_programs.any(|it| real_prefix_of(&it).as_ref() == Some(&prefix));
-        (!is_chosen && shell.is_outside_project(&prefix)).then_some(prefix)
+        (!is_chosen).then_some(prefix)
     }
 }
