@@ -1256,6 +1256,16 @@ class TestUndo:
 
         assert_succeeded(machine.start(line, mounts=SMALL_DISK).wait())
 
+    @pytest.mark.full
+    def test_undo_names_the_earlier_part_of_a_download(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
+        machine.write({"job.toml": job})
+        job = machine.succeed("swarm -o id submit job.toml --wait").stdout.strip()
+        machine.succeed(f"swarm get {job} out --include a; swarm get {job} out")
+
+        assert_failed(machine.run("swarm undo"), "a part of the job")
+        machine.succeed(f"swarm undo {job} && test ! -e out")
+
     def test_undo_of_a_download_keeps_an_edited_file(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
         machine.write({"job.toml": job})

@@ -61,8 +61,15 @@ impl DownloadLog {
         created: Option<CreatedDirectories>,
     ) -> io::Result<Self> {
         let run_id = format!("{:016x}", RandomState::new().hash_one(&job.full_id));
-        // A download has no journal, so this file never exists.
-        let journal = std::path::absolute(trash_root.with_file_name("journals").join(&run_id))?;
+        // A download has no journal, so this file never exists. Its name tells an undo which runs are parts
+        // of one download.
+        let journal_name =
+            Hash::of(&[b"download", job.full_id.as_bytes(), directory.as_bytes()].concat());
+        let journal = std::path::absolute(
+            trash_root
+                .with_file_name("journals")
+                .join(journal_name.to_hex()),
+        )?;
         let verdict = FileSelector::without_project().is_excluded(&directory, true);
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let now = FileTime {
