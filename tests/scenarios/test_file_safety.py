@@ -1266,6 +1266,19 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "a part of the job")
         machine.succeed(f"swarm undo {job} && test ! -e out")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("line", ["chmod 644 a", "echo more >> a"])
+    def test_undo_reports_a_setgid_bit_that_it_cannot_set(self, machine, line):
+        if os.geteuid() != 0:
+            skip_missing("a file of another group", "needs root")
+        machine.write({"a": "old\n"})
+        os.chown(machine.path("a"), -1, 4321)
+        os.chmod(machine.path("a"), 0o2775)
+        machine.succeed(f"swarm run --once '{line}'")
+
+        assert_failed(machine.run("swarm undo"), "setgid")
+        assert machine.read("a") == "old\n"
+
     def test_undo_of_a_download_keeps_an_edited_file(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["sh", "-c", "echo new | tee a b"]\n'
         machine.write({"job.toml": job})

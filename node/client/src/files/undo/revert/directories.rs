@@ -125,7 +125,7 @@ impl RunReverter<'_> {
             let path = path.display_from(&self.base);
             self.report.warnings.push(format!("`{path}` was not readable, so it is back without any ACL or extended attributes that it had"));
         }
-        Ok(self.tree.set_mode(path, mode)?)
+        Ok(self.restore_mode(path, mode)?)
     }
 
     pub(super) fn move_directory(

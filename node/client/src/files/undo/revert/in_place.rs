@@ -70,7 +70,7 @@ impl RunReverter<'_> {
             }
             // Writing to a file clears its setuid and setgid bits.
             if old.mode & 0o6000 != 0 && current.mode & 0o1777 == old.mode & 0o1777 {
-                self.tree.set_mode(path, old.mode)?;
+                self.restore_mode(path, old.mode)?;
             }
             self.restore_time(path, old.modified)?;
         }
@@ -107,7 +107,7 @@ impl RunReverter<'_> {
             let own_mode = change.written.map_or(old.status.mode | 0o200, |it| it.mode);
             if current.mode == own_mode && current.mode != old.status.mode {
                 if !self.is_dry_run() {
-                    self.tree.set_mode(path, old.status.mode)?;
+                    self.restore_mode(path, old.status.mode)?;
                 }
                 self.note(path, UndoAction::Restored);
             }
@@ -190,7 +190,7 @@ impl RunReverter<'_> {
                 old.status.mode
             };
             if self.tree.status(path)?.is_none_or(|it| it.mode != mode) {
-                self.tree.set_mode(path, mode)?;
+                self.restore_mode(path, mode)?;
             }
             self.restore_time(path, old.status.modified)?;
             // Otherwise a later delivery of the same result would mistake the copy for its own.

@@ -1214,6 +1214,19 @@ impl<'a> RunReverter<'a> {
         contains_at(&self.tree.open(path, OFlags::RDONLY)?, offset, &source, len)
     }
 
+    /// The kernel drops the setgid bit without an error if the user is not in the file's group.
+    fn restore_mode(&mut self, path: &WorkspacePath, mode: u32) -> io::Result<()> {
+        self.tree.set_mode(path, mode)?;
+        let lacks_setgid = |status: FileStatus| mode & !status.mode & 0o2000 != 0;
+        if self.tree.status(path)?.is_some_and(lacks_setgid) {
+            let path = path.display_from(&self.base);
+            self.report.skipped.push(format!(
+                "`{path}` is back without its setgid bit, which only a member of its group can set"
+            ));
+        }
+        Ok(())
+    }
+
     fn revert_metadata(
         &mut self,
         path: &WorkspacePath,
@@ -1242,7 +1255,7 @@ impl<'a> RunReverter<'a> {
         };
         if !self.simulate(path, Some(restored)) {
             if restored.mode != current.mode {
-                self.tree.set_mode(path, restored.mode)?;
+                self.restore_mode(path, restored.mode)?;
             }
             if restored.modified != current.modified && !old.is_directory() {
                 self.tree.set_modified(path, restored.modified)?;
