@@ -2,6 +2,8 @@
 
 import dataclasses
 import json
+import subprocess
+import uuid
 
 import pytest
 
@@ -156,17 +158,17 @@ print(*swarm.map(lambda count: open(NOTE * count).read(), [1]))
 
 @pytest.mark.full
 def test_argument_that_is_a_link_from_a_task_sends_no_hidden_directory(workstations):
-    main = """import os, swarm
-has_content = lambda name: os.stat(os.path.join(name, "a")).st_blocks > 0
-print(*swarm.map(has_content, ["train"]), *swarm.map(has_content, [".private"]))
-"""
-    files = {".private/a": SECRET, "step": "ln -s .priv?te train", "main.py": main}
+    content = uuid.uuid4().hex
+    main = "import sys, swarm\nprint(*swarm.map(str.upper, sys.argv[1:]))\n"
+    files = {".private/a": content, "step": "ln -s .priv?te train", "main.py": main}
     with workstations.create() as workstation:
         workstation.write(files)
-        workstation.succeed("swarm run --once sh step")
-        command = workstation.run("python main.py")
+        search = ["grep", "-rqsF", "-D", "skip", content, workstation.node_directory]
 
-        assert command.stdout == "False True\n", str(command)
+        workstation.succeed("swarm run --once sh step; python main.py train")
+        assert subprocess.call(search) != 0
+        workstation.succeed("python main.py .private")
+        assert subprocess.call(search) == 0
 
 
 EGG_INFO = (
