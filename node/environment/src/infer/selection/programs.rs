@@ -533,7 +533,12 @@ impl ProgramSelection<'_> {
         if !is_outer_file && outer_prefix.is_none() && excluded_prefix.is_none() {
             return true;
         }
-        let is_from_task = self.is_chosen_by_task(script) || self.has_delivered_link(&route);
+        let is_linked_by_task = self.has_delivered_link(&route);
+        if is_linked_by_task && let Err(error) = self.check_links(path) {
+            self.warnings.insert(error.to_string());
+            return false;
+        }
+        let is_from_task = is_linked_by_task || self.is_chosen_by_task(script);
         // Users often exclude the environment of their project, so that takes more than a suspicion.
         let is_suspect = (is_outer_file || outer_prefix.is_some())
             && shell.selector().may_be_delivered_script(&location);
@@ -545,7 +550,7 @@ impl ProgramSelection<'_> {
         if excluded_prefix.is_some() || self.is_shippable_program(&route, &format) {
             let omitted = outer_prefix.or(excluded_prefix).filter(|_| !is_outer_file);
             self.warnings.insert(format!(
-                "`{}` is not shipped, because a task may have written its name into `{}`; \
+                "`{}` is not shipped, because a task may have written its name into `{}` or linked to it; \
                  name it in the `with` option if tasks need it",
                 omitted.unwrap_or(route.target).display(),
                 script.display()
