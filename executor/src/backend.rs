@@ -92,6 +92,9 @@ pub enum TaskBatchExecutionError {
     /// without a result may have caused this.
     #[error("the wasm host crashed: {0}")]
     Crashed(WasmHostExit),
+    /// The child process died before it had read the batch, so none of the tasks has started.
+    #[error("the wasm host exited while idle: {0}")]
+    ExitedWhileIdle(WasmHostExit),
     /// This machine could not start or supervise the sandbox.
     #[error(transparent)]
     Sandbox(#[from] io::Error),

@@ -106,6 +106,12 @@ impl Backend for WasmBackend<'_> {
         progress: &mut dyn BatchProgressListener,
     ) -> Result<Vec<TaskResult>, TaskBatchExecutionError> {
         self.exchange(tasks, progress).map_err(|error| {
+            if is_request_unread(&error) {
+                return match self.host.process().kill_and_wait() {
+                    WasmHostExit::Stopped => TaskBatchExecutionError::Cancelled,
+                    died => TaskBatchExecutionError::ExitedWhileIdle(died),
+                };
+            }
             let timed_out = is_timeout(&error);
             match self.host.terminate() {
                 WasmHostExit::Stopped => TaskBatchExecutionError::Cancelled,
@@ -114,4 +120,16 @@ impl Backend for WasmBackend<'_> {
             }
         })
     }
+}
+
+/// Whether the host closed its socket before it had read the whole request. A host that dies later
+/// causes an end of file instead.
+///
+/// [`WasmHostHandle::is_alive`] cannot rule this out: a killed process has no exit status until its
+/// last thread is gone.
+fn is_request_unread(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+    )
 }

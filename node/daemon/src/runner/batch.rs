@@ -27,6 +27,9 @@ use crate::live_logs::{LiveLogRegistrationGuard, LiveTaskOutputRegistry};
 /// A task fails once this many wasm host processes have crashed while running it alone. A single
 /// crash may have another cause.
 const HOST_CRASHES_MAX: u8 = 2;
+/// A task fails once this many wasm hosts have exited before reading it. Such an exit is not the
+/// task's fault, but a node on which no host survives must not retry forever.
+const IDLE_HOST_EXITS_MAX: u8 = 10;
 /// Limit on reruns of a task after the disk was full. Space may have been freed, but less than the
 /// task needs.
 const DISK_FULL_RETRIES_MAX: u8 = 3;
@@ -208,7 +211,9 @@ impl<'a> TaskBatchRunner<'a> {
             TaskBatchExecutionError::Workspace(error) => {
                 self.finish_all(&self.stage.status_for_error(&error.into()), busy);
             }
-            TaskBatchExecutionError::Unresponsive | TaskBatchExecutionError::Crashed(_)
+            TaskBatchExecutionError::Unresponsive
+            | TaskBatchExecutionError::Crashed(_)
+            | TaskBatchExecutionError::ExitedWhileIdle(_)
                 if self.in_flight.len() > 1 =>
             {
                 self.in_flight
@@ -228,6 +233,21 @@ impl<'a> TaskBatchRunner<'a> {
                 }
                 let reason =
                     format!("the task crashed {HOST_CRASHES_MAX} wasm hosts; last exit: {exit}");
+                self.finish_without_output(task, AttemptStatus::HostCrashed(reason), busy);
+            }
+            TaskBatchExecutionError::ExitedWhileIdle(exit) => {
+                tracing::warn!(%exit, "wasm host exited while idle");
+                let Some((mut task, _)) = self.in_flight.pop_front() else {
+                    return;
+                };
+                task.idle_host_exits += 1;
+                if task.idle_host_exits < IDLE_HOST_EXITS_MAX {
+                    return self.tasks.requeue_isolated(task);
+                }
+                let reason = format!(
+                    "{IDLE_HOST_EXITS_MAX} wasm hosts exited before starting the task; \
+                     last exit: {exit}"
+                );
                 self.finish_without_output(task, AttemptStatus::HostCrashed(reason), busy);
             }
         }

@@ -47,6 +47,8 @@ pub(super) struct DequeuedTask {
     pub(super) attempts: u16,
     /// How many wasm hosts crashed while running only this task.
     pub(super) host_crashes: u8,
+    /// How many wasm hosts exited before they had read this task.
+    pub(super) idle_host_exits: u8,
     /// How often the task was rerun because the disk was full.
     pub(super) disk_full_retries: u8,
 }
@@ -302,6 +304,7 @@ impl LeaseTaskQueueState {
                 index: range.first,
                 attempts: *attempts,
                 host_crashes: 0,
+                idle_host_exits: 0,
                 disk_full_retries: 0,
             };
             *range = TaskIndexRange {
@@ -452,6 +455,7 @@ mod tests {
                 index: 1,
                 attempts: 2,
                 host_crashes: 1,
+                idle_host_exits: 0,
                 disk_full_retries: 0
             }]
         );

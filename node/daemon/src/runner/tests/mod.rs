@@ -738,6 +738,59 @@ async fn task_that_crashes_its_wasm_host_twice_fails_alone() {
 }
 
 #[tokio::test]
+async fn wasm_host_that_dies_before_reading_a_task_is_not_a_crash() {
+    let mut node = TestNode::start();
+    // With one slot occupied, both leases of the job go to the same host.
+    node.work.run(node.batch(vec![node.stage("loops")]));
+    node.wait_until(|work| work.slots_busy() == SLOTS - 1).await;
+    let mut stage = node.stage("returns");
+    stage.outputs.push(OutputFileSpec {
+        path: "part".into(),
+        required: false,
+        bytes_max: None,
+    });
+    let first = node.batch(vec![stage.clone()]);
+    let mut second = node.batch(vec![stage]);
+    second.lease.shard = first.lease.shard;
+    node.run_batch(first).await;
+    node.wait_until(|work| work.slots_busy() == SLOTS - 1).await;
+
+    // A stopped host counts as alive but reads nothing, like one that is being killed.
+    let hosts = node.wasm_host_processes();
+    for (pid, _) in &hosts {
+        kill_process(*pid, Signal::STOP).unwrap();
+        node.wait_until(|_| is_stopped(*pid)).await;
+    }
+    node.work.run(second.clone());
+    let has_task_directory = |host_dir: &Path| {
+        let names = entry_names(host_dir);
+        names.iter().any(|name| host_dir.join(name).is_dir())
+    };
+    node.wait_until(|_| hosts.iter().any(|(_, dir)| has_task_directory(dir)))
+        .await;
+    let (chosen, others): (Vec<_>, Vec<_>) =
+        hosts.iter().partition(|(_, dir)| has_task_directory(dir));
+    for (pid, _) in others {
+        kill_process(*pid, Signal::CONT).unwrap();
+    }
+    kill_process(chosen[0].0, Signal::KILL).unwrap();
+
+    let outcomes = node.outcomes_of(second.lease, 1).await;
+    assert_eq!(outcomes[0].1.status, AttemptStatus::Exited(0));
+    let crashed = node.work.wasm_host_counts().crashed.load(Ordering::Relaxed);
+    assert_eq!(crashed, 0);
+}
+
+/// Whether a signal has stopped all threads of a process.
+fn is_stopped(pid: Pid) -> bool {
+    let threads = PathBuf::from(format!("/proc/{}/task", pid.as_raw_nonzero()));
+    entry_names(&threads).iter().all(|thread| {
+        std::fs::read_to_string(threads.join(thread).join("status"))
+            .is_ok_and(|status| status.contains("State:\tT"))
+    })
+}
+
+#[tokio::test]
 async fn stop_all_frees_every_slot() {
     let node = TestNode::start();
     for _ in 0..3 {
