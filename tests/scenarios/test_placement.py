@@ -198,6 +198,45 @@ class TestSharedDirectory:
         assert machine.files() == {"out": ""}
 
     @pytest.mark.full
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "echo 2 >> $1",
+            "chmod 600 $1",
+            "mv $1 $1.old",
+            "cp $1 $1.copy",
+            "mkdir $1.d",
+            "perl -e 'truncate shift, 0' $1",
+        ],
+    )
+    def test_change_in_it_does_not_undo_the_run_before(self, machine, change):
+        machine.write({"step": change})
+        line = f"swarm run touch ::: out && swarm run sh step ::: {SHARE}/data/1.in"
+
+        undo = self.start_with_share(machine, f"{line} && swarm undo")
+        assert_failed(undo, "1.in", "shared directory")
+        assert machine.path("out").exists()
+
+    @pytest.mark.full
+    def test_undo_reverses_the_other_changes_of_a_task_that_adds_to_it(self, machine):
+        line = f"swarm run 'echo 2 | tee -a {{}} > {{/}}' ::: {SHARE}/data/*.in"
+
+        undo = self.start_with_share(machine, f"{line} && swarm undo")
+        assert_failed(undo, "shared directory", "1 change cannot be undone")
+        assert machine.files() == {}
+        repeated = machine.succeed("swarm undo").stderr
+        assert "already undone" in repeated and "shared directory" in repeated
+
+    @pytest.mark.full
+    def test_temporary_files_in_it_are_no_change(self, machine):
+        step = "mkdir -p $1.d ${1%/*}; cp $1 $1.d/a; mv $1.d/a $1.d/b; rm -r $1.d"
+        machine.write({"step": f"{step}; cp $1 out"})
+        line = f"swarm run sh step ::: {SHARE}/data/1.in && swarm undo"
+
+        assert_succeeded(self.start_with_share(machine, line))
+        assert not machine.path("out").exists()
+
+    @pytest.mark.full
     @pytest.mark.parametrize("result", ["new", "2.in"])
     def test_conversion_within_it_may_write_a_log(self, machine, result):
         line = f"swarm run 'cp -v {{}} {{//}}/{result} > log; rm {{}}' ::: {SHARE}/data/1.in"

@@ -17,6 +17,7 @@ use super::listings::OrderedListings;
 use super::lookup::{LookupState, PathLookup, SandboxRoot};
 use super::process_ids::SandboxProcessIds;
 use super::recorder::{AccessRecorder, PathAccess, PathOwner};
+use super::shared_files::SharedChangeTracker;
 use super::syscalls::{
     AT, AttributeOperation, LastSymlink, PLAIN, PathArgument, SECOND_AT, StatusBuffer,
     SyscallWidth, TracedCall,
@@ -98,6 +99,8 @@ pub(super) struct SyscallObserver {
 #[derive(Clone, Copy)]
 enum PathOperation {
     Use(AccessKinds),
+    /// See [`TracedCall::Modify`].
+    Modify(AccessKinds),
     Inspect(StatusBuffer),
     InspectFileSystem,
     TestWritePermission,
@@ -158,7 +161,7 @@ impl SyscallObserver {
     }
 
     fn interpret(&mut self, call: &StoppedCall) -> io::Result<()> {
-        use PathOperation::{Create, Execute, Inspect, Overwrite, TakeAway, Use};
+        use PathOperation::{Create, Execute, Inspect, Modify, Overwrite, TakeAway, Use};
 
         self.process_ids.note_thread(call.thread);
         let mut traced_calls = call.width.traced_calls();
@@ -169,6 +172,9 @@ impl SyscallObserver {
         match traced {
             TracedCall::Use(path, last, kinds) => {
                 self.on_path(call, path, call.follows(last), Use(kinds))
+            }
+            TracedCall::Modify(path, last, kinds) => {
+                self.on_path(call, path, call.follows(last), Modify(kinds))
             }
             TracedCall::Inspect(path, last, buffer) => {
                 self.on_path(call, path, call.follows(last), Inspect(buffer))
@@ -320,8 +326,9 @@ impl SyscallObserver {
     }
 
     fn on_shared_path(&self, lookup: PathLookup, operation: PathOperation) {
-        use PathOperation::{Create, OpenOrCreate, Overwrite, TakeAway, Use};
+        use PathOperation::{Create, Modify, OpenOrCreate, Overwrite, TakeAway, Use};
 
+        self.note_shared_change(&lookup, operation);
         let length_of = |path: &WorkspacePath| {
             let (_, len) = self.root.as_ref()?.look_up(path.as_bytes(), true)?.file?;
             Some(len)
@@ -333,12 +340,37 @@ impl SyscallObserver {
                 (Create | Overwrite | OpenOrCreate(_), _) if is_absent => guard.on_create(path),
                 (Use(AccessKinds::READ), Some(_)) => guard.on_read(path),
                 (TakeAway(AccessKinds::REMOVED), Some((_, len))) => guard.on_remove(path, len),
-                (Overwrite, Some((_, len))) => guard.on_overwrite(path, len, length_of),
+                (Overwrite | Modify(AccessKinds::READ), Some((_, len))) => {
+                    guard.on_overwrite(path, len, length_of)
+                }
                 (TakeAway(kinds), Some((_, len))) if kinds.contains(AccessKinds::WRITTEN) => {
                     guard.on_overwrite(path, len, length_of);
                 }
                 _ => {}
             });
+    }
+
+    fn note_shared_change(&self, lookup: &PathLookup, operation: PathOperation) {
+        use PathOperation::{Attribute, Create, Modify, OpenOrCreate, Overwrite, TakeAway, Use};
+
+        let is_found = matches!(lookup.state, LookupState::Found { .. });
+        let is_absent = matches!(lookup.state, LookupState::Absent);
+        let note: fn(&mut SharedChangeTracker, &WorkspacePath) = match operation {
+            Create | Overwrite | OpenOrCreate(_) if is_absent => SharedChangeTracker::on_create,
+            _ if !is_found => return,
+            TakeAway(kinds) if !kinds.contains(AccessKinds::WRITTEN) => {
+                SharedChangeTracker::on_remove
+            }
+            Use(kinds) | OpenOrCreate(kinds) if kinds.contains(AccessKinds::APPENDED) => {
+                SharedChangeTracker::on_modify
+            }
+            TakeAway(_) | Overwrite | Modify(_) | Attribute(AttributeOperation::Set) => {
+                SharedChangeTracker::on_modify
+            }
+            _ => return,
+        };
+        self.recorder
+            .record_shared(|guard| note(&mut guard.changes, &lookup.path));
     }
 
     /// Resolves an argument once more, for the checks that only jobs with shared directories need.
@@ -567,7 +599,9 @@ impl PathOperation {
     ) -> io::Result<UnsentMetadata> {
         let is_regular_file = lookup.file.is_some();
         match self {
-            Self::Use(AccessKinds::READ) => Ok(unsent_metadata::of_read(call, &lookup.path)),
+            Self::Use(AccessKinds::READ) | Self::Modify(AccessKinds::READ) => {
+                Ok(unsent_metadata::of_read(call, &lookup.path))
+            }
             Self::Inspect(StatusBuffer::Statx(_)) if is_regular_file => {
                 Ok(unsent_metadata::of_statx(call))
             }
@@ -609,7 +643,9 @@ impl PathOperation {
             (Self::OpenOrCreate(kinds), LookupState::Absent) => {
                 PathAccess::of(kinds | AccessKinds::CREATED)
             }
-            (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
+            (Self::Use(kinds) | Self::Modify(kinds) | Self::OpenOrCreate(kinds), _) => {
+                PathAccess::of(kinds)
+            }
             (
                 Self::OpenDirectory
                 | Self::Attribute(_)

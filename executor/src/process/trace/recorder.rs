@@ -251,6 +251,9 @@ impl AccessRecorder {
         state.bound_ports.extend(log.bound_ports);
         let destroyed_file = &mut state.shared_files.destroyed_file;
         *destroyed_file = log.removed_shared_file.or(destroyed_file.take());
+        if let Some(path) = &log.changed_shared_path {
+            state.shared_files.changes.on_modify(path);
+        }
         state.is_incomplete |= log.is_incomplete;
     }
 
@@ -269,6 +272,7 @@ impl AccessRecorder {
             missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
             discarded_file: None,
             removed_shared_file: state.shared_files.destroyed_file.clone(),
+            changed_shared_path: state.shared_files.changes.any_path().cloned(),
             unsent_metadata: state.unsent_metadata.clone(),
             has_listed_processes: state.has_listed_processes,
             has_read_host_name: state.has_read_host_name,

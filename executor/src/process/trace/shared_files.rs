@@ -4,9 +4,9 @@
 //! killed before it destroys a shared file whose only copy would be in that result, or after it has missed
 //! what may have decided on that.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
-use swarm_protocol::workspace::{WorkspacePath, WorkspaceViolation};
+use swarm_protocol::workspace::{WorkspacePath, WorkspaceViolation, is_cache_name};
 
 /// Maximum number of paths of each kind that are remembered.
 const PATHS_MAX: usize = 100_000;
@@ -31,6 +31,19 @@ pub(super) struct SharedFileGuard {
     pub(super) destroyed_file: Option<WorkspacePath>,
     /// Why all processes must be killed before the current call is made.
     pub(super) violation: Option<WorkspaceViolation>,
+    pub(super) changes: SharedChangeTracker,
+}
+
+/// Finds out whether a task leaves a shared directory changed, other than in well-known caches. It sees calls
+/// before they are made, so one that fails counts too.
+#[derive(Default)]
+pub(super) struct SharedChangeTracker {
+    /// What the task has created.
+    own_paths: HashSet<WorkspacePath>,
+    /// Those that it has not removed again. A rename that fails is often followed by a second removal.
+    remaining_paths: BTreeSet<WorkspacePath>,
+    /// The first other path that it has changed.
+    changed_path: Option<WorkspacePath>,
 }
 
 /// Whether an access has missed one of the submitter's files.
@@ -143,6 +156,37 @@ impl SharedFileGuard {
         } else {
             self.destroyed_file.get_or_insert(path);
         }
+    }
+}
+
+impl SharedChangeTracker {
+    pub(super) fn on_create(&mut self, path: &WorkspacePath) {
+        if self.own_paths.len() == PATHS_MAX {
+            self.on_modify(path);
+        } else if !path.components().any(is_cache_name) {
+            self.own_paths.insert(path.clone());
+            self.remaining_paths.insert(path.clone());
+        }
+    }
+
+    pub(super) fn on_modify(&mut self, path: &WorkspacePath) {
+        if self.changed_path.is_none()
+            && !self.own_paths.contains(path)
+            && !path.components().any(is_cache_name)
+        {
+            self.changed_path = Some(path.clone());
+        }
+    }
+
+    /// Notes that a path is removed or renamed.
+    pub(super) fn on_remove(&mut self, path: &WorkspacePath) {
+        self.remaining_paths.remove(path);
+        self.on_modify(path);
+    }
+
+    /// One of the paths that differ from before the task.
+    pub(super) fn any_path(&self) -> Option<&WorkspacePath> {
+        self.changed_path.as_ref().or(self.remaining_paths.first())
     }
 }
 

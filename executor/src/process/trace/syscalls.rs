@@ -7,14 +7,16 @@ use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
     Attribute, Bind, Connect, Create, Execute, FileControl, Inspect, InspectFileSystem, Link, List,
-    Lock, Open, OpenFileAttribute, OpenHow, Ptrace, Remove, Rename, RenameWithFlags, Signal,
-    StatAt, TestPermission, Truncate, Use,
+    Lock, Modify, Open, OpenFileAttribute, OpenHow, Ptrace, Remove, Rename, RenameWithFlags,
+    Signal, StatAt, TestPermission, Truncate, Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::process) enum TracedCall {
     Use(PathArgument, LastSymlink, AccessKinds),
+    /// Like `Use`, but sets the mode, owner or times, or with [`AccessKinds::READ`] the length.
+    Modify(PathArgument, LastSymlink, AccessKinds),
     Inspect(PathArgument, LastSymlink, StatusBuffer),
     /// `statfs`.
     InspectFileSystem,
@@ -136,24 +138,30 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([80, 12, 49, 12], Use(PLAIN, Follow, LOOKED_UP)),  // chdir
     ([137, 99, 43, 99], InspectFileSystem),             // statfs
     ([NONE, 268, NONE, 266], InspectFileSystem),        // statfs64
-    ([90, 15, NONE, 15], Use(PLAIN, Follow, LOOKED_UP)), // chmod
-    ([268, 306, 53, 333], Use(AT, Follow, LOOKED_UP)),  // fchmodat
+    ([90, 15, NONE, 15], Modify(PLAIN, Follow, LOOKED_UP)), // chmod
+    ([268, 306, 53, 333], Modify(AT, Follow, LOOKED_UP)), // fchmodat
     (
         [452, 452, 452, 452],
-        Use(AT, FollowUnlessFlag(3), LOOKED_UP),
+        Modify(AT, FollowUnlessFlag(3), LOOKED_UP),
     ), // fchmodat2
-    ([92, 212, NONE, 212], Use(PLAIN, Follow, LOOKED_UP)), // chown
-    ([94, 198, NONE, 198], Use(PLAIN, NoFollow, LOOKED_UP)), // lchown
-    ([260, 298, 54, 325], Use(AT, FollowUnlessFlag(4), LOOKED_UP)), // fchownat
-    ([132, 30, NONE, NONE], Use(PLAIN, Follow, LOOKED_UP)), // utime
-    ([235, 271, NONE, 269], Use(PLAIN, Follow, LOOKED_UP)), // utimes
-    ([280, 320, 88, 348], Use(AT, FollowUnlessFlag(3), LOOKED_UP)), // utimensat
+    ([92, 212, NONE, 212], Modify(PLAIN, Follow, LOOKED_UP)), // chown
+    ([94, 198, NONE, 198], Modify(PLAIN, NoFollow, LOOKED_UP)), // lchown
+    (
+        [260, 298, 54, 325],
+        Modify(AT, FollowUnlessFlag(4), LOOKED_UP),
+    ), // fchownat
+    ([132, 30, NONE, NONE], Modify(PLAIN, Follow, LOOKED_UP)), // utime
+    ([235, 271, NONE, 269], Modify(PLAIN, Follow, LOOKED_UP)), // utimes
+    (
+        [280, 320, 88, 348],
+        Modify(AT, FollowUnlessFlag(3), LOOKED_UP),
+    ), // utimensat
     (
         [NONE, 412, NONE, 412],
-        Use(AT, FollowUnlessFlag(3), LOOKED_UP),
+        Modify(AT, FollowUnlessFlag(3), LOOKED_UP),
     ), // utimensat_time64
-    ([76, 92, 45, 92], Use(PLAIN, Follow, READ)),       // truncate
-    ([NONE, 193, NONE, 193], Use(PLAIN, Follow, READ)), // truncate64
+    ([76, 92, 45, 92], Modify(PLAIN, Follow, READ)),    // truncate
+    ([NONE, 193, NONE, 193], Modify(PLAIN, Follow, READ)), // truncate64
     ([59, 11, 221, 11], Execute(PLAIN)),                // execve
     ([322, 358, 281, 387], Execute(AT)),                // execveat
     ([78, 141, NONE, 141], List),                       // getdents

@@ -615,7 +615,7 @@ impl Network {
         task: TaskKey,
     ) -> Result<Option<AccessLog>, PeerTransferError> {
         match self.call(from, &PeerRequest::LiveAccesses(task)).await? {
-            PeerResponseFrame::LiveAccesses(log) => Ok(log),
+            PeerResponseFrame::LiveAccesses(log) => Ok(log.map(|it| *it)),
             PeerResponseFrame::Unknown => Ok(None),
             _ => Err(PeerTransferError::Corrupt),
         }

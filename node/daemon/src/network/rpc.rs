@@ -102,7 +102,7 @@ pub(super) enum PeerResponseFrame {
     /// A chunk of a task's output, or `None` if the task is not running on the responding node.
     #[serde(rename = "News")]
     LogChunk(Option<[ByteBuf; 2]>),
-    LiveAccesses(Option<AccessLog>),
+    LiveAccesses(Option<Box<AccessLog>>),
     Runs(Vec<TaskTimelineEntry>),
     MachineUsage(Option<MachineUsage>),
     /// For each requested blob, whether it is pinned on the responding node.
@@ -280,7 +280,7 @@ impl PeerRequestHandler {
                     .map(|chunk| chunk.map(ByteBuf::from)),
             ),
             Some(Ok(PeerRequest::LiveAccesses(task))) if is_trusted => {
-                PeerResponseFrame::LiveAccesses(self.live_logs.accesses(task))
+                PeerResponseFrame::LiveAccesses(self.live_logs.accesses(task).map(Box::new))
             }
             Some(Ok(PeerRequest::Runs(request))) if is_trusted => {
                 PeerResponseFrame::Runs(self.live_logs.timeline(&request))

@@ -48,6 +48,9 @@ pub struct AccessLog {
     /// One of the user's files in a shared directory that the task has removed, replaced or opened for overwriting.
     #[serde(skip_serializing_if = "is_default")]
     pub removed_shared_file: Option<WorkspacePath>,
+    /// One of the paths in a shared directory that the task has created, renamed or otherwise changed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub changed_shared_path: Option<WorkspacePath>,
     /// The paths of which the task has used metadata that a workspace does not have.
     #[serde(skip_serializing_if = "is_default")]
     pub unsent_metadata: BTreeMap<WorkspacePath, UnsentMetadata>,

@@ -85,6 +85,9 @@ pub(super) struct TaskPlan {
     /// A file that the task has removed in a shared directory, where there is no trash.
     #[serde(default)]
     pub(super) removed_shared_file: Option<WorkspacePath>,
+    /// A path that the task has changed there in any way.
+    #[serde(default)]
+    pub(super) changed_shared_path: Option<WorkspacePath>,
     /// The files and directories from which the task has made its files, and that stay.
     #[serde(default)]
     pub(super) inputs: Vec<LoggedInput>,
@@ -179,6 +182,7 @@ impl TaskPlan {
             link_sources: Vec::new(),
             content_hashes: BTreeMap::new(),
             removed_shared_file: None,
+            changed_shared_path: None,
             inputs: Vec::new(),
             claims: Vec::new(),
             problems: Vec::new(),
@@ -404,9 +408,11 @@ impl ChangeApplier {
 
     fn finish(&mut self, plan: &TaskPlan) -> ApplyOutcome {
         let context = &self.context(plan);
+        // The node is not trusted with paths, but an undo changes nothing at these.
         if let Some(path) = &plan.removed_shared_file {
-            // The node is not trusted with paths, but an undo changes nothing at this one.
             self.log(context, path, RecordedChange::RemovedShared)?;
+        } else if let Some(path) = &plan.changed_shared_path {
+            self.log(context, path, RecordedChange::ChangedShared)?;
         }
         if !plan.inputs.is_empty() {
             let logged = self

@@ -542,11 +542,13 @@ fn changes_rules(change: &FileChange) -> bool {
     is_ignore_file(&change.path) || environment_marked_by(&change.path).is_some()
 }
 
-/// Whether a result has to be applied, if only so that the undo log knows of a removal in a shared directory.
+/// Whether a result has to be applied, if only so that the undo log knows of a change in a shared directory.
 pub(crate) fn changes_files(report: &WorkspaceReport) -> bool {
-    let log = report.accesses.as_ref();
-    !report.changes.is_empty()
-        || (report.violations.is_empty() && log.is_some_and(|it| it.removed_shared_file.is_some()))
+    let changes_shared_directory = report
+        .accesses
+        .as_ref()
+        .is_some_and(|it| it.removed_shared_file.is_some() || it.changed_shared_path.is_some());
+    !report.changes.is_empty() || (report.violations.is_empty() && changes_shared_directory)
 }
 
 /// Whether a result appends to a file, so that it must be applied after those of all earlier tasks.

@@ -151,6 +151,8 @@ pub(in crate::files) enum RecordedChange {
     Removed(Original),
     /// The task itself has removed or overwritten a file in a shared directory, where there is no trash.
     RemovedShared,
+    /// The task itself has changed a shared directory without destroying a file, so its other changes can be undone.
+    ChangedShared,
     CreatedDirectory,
     RemovedDirectory {
         mode: u32,

@@ -379,7 +379,8 @@ impl RunTrash {
             RecordedChange::Appended { .. }
             | RecordedChange::Overwritten { .. }
             | RecordedChange::Journaled(_)
-            | RecordedChange::RemovedShared => [None, None],
+            | RecordedChange::RemovedShared
+            | RecordedChange::ChangedShared => [None, None],
             RecordedChange::RemovedDirectory { .. } => [parent, Some(path.clone())],
             RecordedChange::MovedDirectory { from, .. } => [parent, from.parent()],
             _ => [parent, None],

@@ -90,6 +90,7 @@ impl ChangeApplier {
         plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
         let log = result.report.accesses.as_ref();
         plan.removed_shared_file = log.and_then(|it| it.removed_shared_file.clone());
+        plan.changed_shared_path = log.and_then(|it| it.changed_shared_path.clone());
         if result.report.changes.iter().any(|it| it.content_len() > 0) {
             plan.inputs = self.remaining_inputs(result.task, result.report);
         }

@@ -258,6 +258,7 @@ impl<'a> UndoLogIndex<'a> {
             RecordedChange::Journaled(_)
             | RecordedChange::Removed(_)
             | RecordedChange::RemovedShared
+            | RecordedChange::ChangedShared
             | RecordedChange::RemovedDirectory { .. } => {}
         }
     }

@@ -214,7 +214,10 @@ impl<'a> RunReverter<'a> {
         self.repeat_warnings_about_edits();
         self.report_earlier_recovery();
         let log_time = FileStatus::from_stat(&rustix::fs::fstat(&self.log.file)?).modified;
-        let mut changes = pending_changes(self.entries, log_time);
+        let (shared_changes, mut changes): (Vec<_>, Vec<_>) =
+            pending_changes(self.entries, log_time)
+                .into_iter()
+                .partition(|it| matches!(it.change, RecordedChange::ChangedShared));
         self.skip_unmounted_disks(&changes);
         self.dependents = DependentFileFinder::new(&changes, &self.index);
         let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
@@ -311,10 +314,32 @@ impl<'a> RunReverter<'a> {
             self.report.trash_directories =
                 directories.map(|it| it.display().to_string()).collect();
         }
+        self.report_shared_changes();
+        // Repeating the undo cannot help, so they must not keep the run pending.
+        for change in shared_changes.iter().filter(|_| !self.is_dry_run()) {
+            self.log
+                .set_state(change.entry.offset, RecordState::Undone)?;
+        }
         // A resumed delivery logs its interrupted step again.
         let mut distinct = HashSet::new();
         self.report.skipped.retain(|it| distinct.insert(it.clone()));
         Ok(self.report)
+    }
+
+    /// Includes those that an earlier undo has handled. It may have been killed before it could name them.
+    fn report_shared_changes(&mut self) {
+        let changed_path = self.entries.iter().find_map(|entry| match &entry.record {
+            UndoRecord::Change { path, change, .. } => {
+                matches!(**change, RecordedChange::ChangedShared).then_some(path)
+            }
+            _ => None,
+        });
+        if let Some(path) = changed_path {
+            self.report.skipped.push(format!(
+                "cannot undo what tasks have changed in a shared directory, such as `{}`",
+                path.display_from(&self.base)
+            ));
+        }
     }
 
     fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
@@ -633,7 +658,9 @@ impl<'a> RunReverter<'a> {
                 Some(_) => Ok(()),
                 None => Err(SkipReason::Missing),
             },
-            RecordedChange::RemovedShared => Err(SkipReason::Consequence),
+            RecordedChange::RemovedShared | RecordedChange::ChangedShared => {
+                Err(SkipReason::Consequence)
+            }
             RecordedChange::CreatedDirectory => self.remove_directory(change, current),
             RecordedChange::RemovedDirectory { mode, attributes } => {
                 self.create_directory(change, current, *mode, attributes.as_ref())
