@@ -286,6 +286,20 @@ class TestUndo:
         assert machine.read("log") == before
 
     @pytest.mark.full
+    @pytest.mark.parametrize("log", ["log", "+log"])
+    def test_job_log_that_a_killed_client_has_created_is_named(self, machine, log):
+        machine.succeed("swarm run touch ::: earlier")
+
+        run = machine.start(f"exec swarm run --joblog {log} sleep ::: 0 600")
+        run.wait_until(
+            "a task is logged",
+            lambda: machine.path("log").exists() and "sleep 0" in machine.read("log"),
+        )
+        run.close()
+        assert_failed(machine.run("swarm cancel @last; swarm undo"), "`log`")
+        assert machine.path("earlier").exists()
+
+    @pytest.mark.full
     def test_trash_that_has_moved_with_its_mount_is_named(self, machine):
         machine.write({"disk/a": "old\n", "b/other": "", "c/other": ""})
 

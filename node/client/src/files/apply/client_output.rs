@@ -1,6 +1,7 @@
 //! Makes a file that the client writes during a run, such as the job log, a part of what an undo reverses.
 //!
-//! If the client is killed, the file's last state is unknown, and its original needs `swarm undo --force`.
+//! If the client is killed, the file's last state is unknown, so an undo keeps it and names it. Its original then needs
+//! `swarm undo --force`.
 
 use std::io::{self, Seek as _, SeekFrom};
 use std::path::Path;
@@ -11,23 +12,21 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::commit::{ObsoleteFile, TaskPlan};
 use super::journal::ResultKey;
+use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::RecordedChange;
-use crate::files::tree::{LocalFileKind, to_workspace_path};
+use crate::files::tree::{FileStatus, LocalFileKind, to_workspace_path};
 
 /// A file that the client has begun to write.
 pub struct ClientOutputFile {
     path: WorkspacePath,
-    /// Has no steps. It only sets the file's changes apart from those of tasks.
-    plan: TaskPlan,
-    is_new: bool,
     /// Where the client's bytes start.
     offset: u64,
 }
 
 impl ChangeApplier {
-    /// Keeps the original of a file that is about to be created, truncated, or with `appends` extended. Returns
-    /// `None` for a device or a pipe.
+    /// Keeps the original of a file that is about to be truncated, or with `appends` extended. Creates the file if
+    /// it does not exist. Returns `None` for a device or a pipe.
     ///
     /// # Errors
     ///
@@ -45,6 +44,7 @@ impl ChangeApplier {
         if status.is_some_and(|it| it.kind != LocalFileKind::Regular) {
             return Ok(None);
         }
+        // It has no steps, and only sets the file's changes apart from those of tasks.
         let mut plan = TaskPlan::new(ResultKey {
             task_index: u32::MAX,
             archive: Hash::of(path.as_bytes()),
@@ -52,7 +52,7 @@ impl ChangeApplier {
         });
         plan.planned_at = Some(self.journal.file_time_now()?);
         let context = self.context(&plan);
-        // Nothing is staged, so an undo can compare the file only with its last logged state.
+        // No content is staged, so an undo can compare the file only with its last logged state.
         let directory = path.parent().unwrap_or_else(WorkspacePath::root);
         let staged = directory.join(format!("{}unstaged", self.staging.prefix).as_bytes());
         let staged = staged.map_err(|it| at(io::Error::other(it)))?;
@@ -62,6 +62,13 @@ impl ChangeApplier {
             None => {
                 let logged = self.trash.lock().log_directory(&mut self.tree, &directory);
                 logged.map_err(ApplyError::UndoLog)?;
+                let old = self.create_empty_output(&context, &path, &staged)?;
+                let change = RecordedChange::Appended {
+                    old,
+                    staged,
+                    content,
+                };
+                self.log(&context, &path, change)?;
             }
             Some(old) if appends => {
                 let change = RecordedChange::Appended {
@@ -89,10 +96,34 @@ impl ChangeApplier {
         self.end_batch();
         Ok(Some(ClientOutputFile {
             path: path.clone(),
-            plan,
-            is_new: status.is_none(),
             offset: status.filter(|_| appends).map_or(0, |it| it.len),
         }))
+    }
+
+    /// Creates an empty file by way of `staged`, so that the log has its status before it appears at `path`.
+    fn create_empty_output(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        staged: &WorkspacePath,
+    ) -> Result<FileStatus, ApplyError> {
+        let at = ApplyError::at(path);
+        let file = self.tree.open_or_create(staged).map_err(&at)?;
+        let stat = rustix::fs::fstat(file).map_err(|it| at(it.into()))?;
+        let new = FileStatus::from_stat(&stat);
+        let change = RecordedChange::Placed {
+            new,
+            old: None,
+            content: Some(Hash::of(b"")),
+            is_excluded: self.is_excluded(path, &new),
+        };
+        let placed = self
+            .log(context, path, change)
+            .and_then(|()| self.tree.rename(staged, path).map_err(&at));
+        if placed.is_err() {
+            let _best_effort = self.tree.remove_file(staged);
+        }
+        placed.map(|()| new)
     }
 
     /// Logs the state in which the client leaves a file, to which it has written bytes with the hash `content`. If
@@ -106,7 +137,7 @@ impl ChangeApplier {
         file: &ClientOutputFile,
         content: Hash,
     ) -> Result<(), ApplyError> {
-        let ClientOutputFile { path, plan, .. } = file;
+        let path = &file.path;
         let at = ApplyError::at(path);
         let status = self.tree.status(path).map_err(&at)?;
         let Some(new) = status.filter(|it| it.kind == LocalFileKind::Regular) else {
@@ -116,20 +147,9 @@ impl ChangeApplier {
             return Ok(());
         }
         self.trash.lock().begin_batch(&self.delivery);
-        let logged = if file.is_new {
-            let change = RecordedChange::Placed {
-                new,
-                old: None,
-                content: Some(content),
-                is_excluded: self.is_excluded(path, &new),
-            };
-            self.log(&self.context(plan), path, change)
-        } else {
-            let logged = self.trash.lock().log_written(path, new);
-            logged.map_err(ApplyError::UndoLog)
-        };
+        let logged = self.trash.lock().log_written(path, new);
         self.end_batch();
-        logged
+        logged.map_err(ApplyError::UndoLog)
     }
 
     fn hash_from(&mut self, path: &WorkspacePath, offset: u64) -> io::Result<Hash> {
