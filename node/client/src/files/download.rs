@@ -655,7 +655,7 @@ mod tests {
     use super::*;
     use crate::files::fixture::run_until_point;
     use crate::files::trash::DeliveredJob;
-    use crate::files::undo::{UndoRequest, undo};
+    use crate::files::undo::{UndoError, UndoRequest, undo};
 
     impl DownloadDir {
         fn with_trash(path: &Path, trash: &Path) -> Self {
@@ -865,6 +865,30 @@ mod tests {
                 break;
             }
         }
+    }
+
+    #[test]
+    fn running_download_is_not_undone() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().canonicalize().unwrap();
+        let (directory, trash) = (root.join("project"), root.join("state/trash"));
+        let request = UndoRequest {
+            trash: &trash,
+            job: None,
+            directory: &directory,
+            is_dry_run: false,
+            is_forced: false,
+        };
+        fs::create_dir(&directory).unwrap();
+        let download_dir = DownloadDir::with_trash(&directory, &trash);
+        download_dir.put("first", b"1", false).unwrap();
+
+        assert!(matches!(undo(&request), Err(UndoError::Busy(_))));
+        assert!(directory.join("first").exists());
+
+        download_dir.finish();
+        undo(&request).unwrap();
+        assert!(!directory.join("first").exists());
     }
 
     #[test]

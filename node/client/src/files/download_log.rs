@@ -2,9 +2,11 @@
 //!
 //! Invariants:
 //! - A file that does not fit into the trash is not replaced.
+//! - The run's directory is locked from the first record to the end of the download, which keeps an undo away.
 //! - A log that cannot be written does not keep a file from being added, which destroys nothing.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::PathBuf;
@@ -41,6 +43,7 @@ pub(super) struct DownloadLog {
     evicted: Vec<Eviction>,
     /// Why the first addition that is missing from the log could not be written to it.
     log_error: Option<io::Error>,
+    run_lock: Option<File>,
 }
 
 /// A complete download under its temporary name, and what is in its way.
@@ -99,6 +102,7 @@ impl DownloadLog {
             has_replaced_files: false,
             evicted: Vec::new(),
             log_error: None,
+            run_lock: None,
         })
     }
 
@@ -107,6 +111,7 @@ impl DownloadLog {
         self.begin_change(directory);
         let logged = self.trash.log_directory(tree, directory);
         self.note_addition(logged);
+        self.lock_run();
     }
 
     /// Logs a directory that is about to be created.
@@ -115,6 +120,16 @@ impl DownloadLog {
         let change = RecordedChange::CreatedDirectory;
         let logged = self.trash.log_change(tree, task, path, change);
         self.note_addition(logged);
+        self.lock_run();
+    }
+
+    /// A download has no journal whose lock would show that it is running.
+    fn lock_run(&mut self) {
+        if self.run_lock.is_none() {
+            // Some network file systems lack locks.
+            let directory = File::open(self.trash.run_directory()).ok();
+            self.run_lock = directory.filter(|it| it.try_lock_shared().is_ok());
+        }
     }
 
     /// Renames a downloaded file to its path, and moves what it displaces to the trash.
@@ -269,6 +284,10 @@ impl DownloadLog {
     pub(super) fn finish(&mut self) -> Vec<String> {
         let synced = self.trash.end_batch();
         self.note_addition(synced);
+        // Closing would not be enough while a forked child has the descriptor.
+        if let Some(directory) = self.run_lock.take() {
+            let _released_on_close = directory.unlock();
+        }
         let mut warnings = Eviction::warnings(&self.evicted);
         warnings.extend(self.log_error.take().map(|error| {
             format!("`swarm undo` may not know of this download, since its log cannot be written: {error}")

@@ -588,8 +588,13 @@ impl RunTrash {
         ))
     }
 
+    /// The directory of the run's undo log.
+    pub(super) fn run_directory(&self) -> PathBuf {
+        self.main_root.join(&self.name)
+    }
+
     fn append(&mut self, record: &UndoRecord) -> io::Result<()> {
-        let directory = self.main_root.join(&self.name);
+        let directory = self.run_directory();
         if !self.has_unsynced_records {
             roots::begin_use(&directory)?;
         }

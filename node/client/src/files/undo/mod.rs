@@ -230,7 +230,7 @@ fn undo_log(run: &LoggedRun, request: &UndoRequest<'_>) -> Result<UndoReport, Un
     jobs.dedup();
     let name = jobs.last().cloned().unwrap_or_default();
     // Some network file systems lack locks.
-    if matches!(run.log.file.try_lock(), Err(TryLockError::WouldBlock)) {
+    if matches!(run.log.file.try_lock(), Err(TryLockError::WouldBlock)) || run.is_downloading() {
         return Err(UndoError::Busy(name));
     }
     let was_undone = !run.has_pending_changes();
@@ -436,10 +436,12 @@ impl LoggedRun {
 
     /// Whether no process is delivering the run.
     fn is_idle(&self) -> bool {
-        self.deliveries().all(|delivery| {
-            let journal = File::open(as_std_path(&delivery.journal));
-            !journal.is_ok_and(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock)))
-        })
+        let mut journals = self.deliveries().map(|it| as_std_path(&it.journal));
+        !self.is_downloading() && !journals.any(is_locked)
+    }
+
+    fn is_downloading(&self) -> bool {
+        is_locked(&self.directory)
     }
 
     fn has_pending_changes(&self) -> bool {
@@ -509,6 +511,10 @@ impl LoggedRun {
             source,
         })
     }
+}
+
+fn is_locked(path: &Path) -> bool {
+    File::open(path).is_ok_and(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
 /// The path from which a change has taken something that an undo can still bring back.
