@@ -17,6 +17,7 @@ from tests.harness.prerequisites import require_installed, skip_missing
 pytestmark = pytest.mark.variants_in_full
 
 CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
+SORT_IGNORE_FILE = "swarm run --once sort -o .swarmignore .swarmignore"
 # Options for bubblewrap that make `d` a disk whose trash holds 10 MiB.
 SMALL_DISK = [
     "--size",
@@ -711,6 +712,40 @@ class TestUndo:
             """
         )
         assert "later\n" in machine.read("log")
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "before, call, command",
+        [
+            ("ln .swarmignore ../other", "ftruncate", SORT_IGNORE_FILE),
+            (
+                f"ln .swarmignore ../other; {SORT_IGNORE_FILE}",
+                "ftruncate",
+                "swarm undo",
+            ),
+            (SORT_IGNORE_FILE, "renameat2", "swarm undo"),
+        ],
+        ids=["delivery", "undo-in-place", "undo-by-rename"],
+    )
+    def test_half_written_ignore_file_still_excludes(
+        self, machine, before, call, command
+    ):
+        machine.write({".swarmignore": "pay\nother\n", "pay": "private\n"})
+        machine.write({"peek": "#!/bin/sh\ncat p?y\n"})
+        machine.succeed(before)
+
+        # Unlike SIGKILL, this signal lets the call finish first.
+        path = "" if "rename" in call else "-P $PWD/.swarmignore"
+        machine.run(
+            f"strace -f -o ../trace {path} -e inject={call}:signal=USR1 {command}"
+        )
+        machine.succeed("test ! -s .swarmignore")
+        assert_failed(machine.run("swarm run --once ./peek"), "pay", "excluded")
+
+        machine.succeed("swarm undo")
+        assert machine.read(".swarmignore") == "pay\nother\n"
+        run = machine.succeed("rm .swarmignore; swarm run --once ./peek")
+        assert run.stdout == "private\n"
 
     def test_original_survives_a_write_through_an_open_file(self, machine):
         machine.write({"a": "1\n2\n"})

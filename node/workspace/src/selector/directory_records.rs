@@ -2,7 +2,7 @@
 //!
 //! Each version is a file in the state directory, whose name starts with a key for its directory.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -57,6 +57,19 @@ impl DirectoryRecords {
         Ok(())
     }
 
+    /// The files in one state directory that hold the versions for a `directory`.
+    pub(super) fn files_of(
+        &self,
+        state_directory: &Path,
+        directory: &WorkspacePath,
+    ) -> Vec<PathBuf> {
+        let keys = keys_of(directory);
+        let listing = fs::read_dir(state_directory.join(self.name));
+        let entries = listing.into_iter().flatten().flatten();
+        let found = entries.filter(|it| has_key(&it.file_name(), &keys));
+        found.map(|it| it.path()).collect()
+    }
+
     /// The versions that have been recorded for a directory.
     pub(super) fn versions_in(&mut self, directory: &WorkspacePath) -> Vec<Vec<u8>> {
         let records = self.list();
@@ -64,11 +77,7 @@ impl DirectoryRecords {
             return Vec::new();
         }
         let keys = keys_of(directory);
-        let has_key = |name: &OsString| {
-            let name = name.as_encoded_bytes();
-            keys.iter().any(|key| name.starts_with(key.as_bytes()))
-        };
-        let found = records.iter().filter(|(name, _)| has_key(name));
+        let found = records.iter().filter(|(name, _)| has_key(name, &keys));
         let mut versions = Vec::from_iter(found.flat_map(|(_, path)| fs::read(path)));
         versions.sort();
         versions.dedup();
@@ -93,4 +102,9 @@ impl DirectoryRecords {
 fn keys_of(directory: &WorkspacePath) -> Vec<String> {
     let keys = directory_keys(local_path(directory)).into_iter();
     keys.map(|it| format!("{it}.")).collect()
+}
+
+fn has_key(name: &OsStr, keys: &[String]) -> bool {
+    let name = name.as_encoded_bytes();
+    keys.iter().any(|key| name.starts_with(key.as_bytes()))
 }

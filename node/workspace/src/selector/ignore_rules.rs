@@ -11,8 +11,10 @@ use rustix::fs::{AtFlags, statat};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path, to_lowercase};
+use super::directory_records::DirectoryRecords;
 use super::pattern_locations::PatternLocator;
 use super::pattern_prefixes::directory_prefixes;
+use super::pending_rules::{pending_records, pending_text};
 use super::{git_syntax, local_path};
 
 /// The file whose patterns apply to its directory and everything below.
@@ -77,6 +79,7 @@ pub(super) struct IgnoreRules {
     /// if the working directory is there.
     located_files: Vec<(WorkspacePath, PatternList)>,
     locator: PatternLocator,
+    pending_files: DirectoryRecords,
     /// For each directory that has been examined, the [`directory_prefixes`] of its patterns.
     prefixes: HashMap<(WorkspacePath, PatternSense), Gitignore>,
     pub(super) has_met_invalid_file: bool,
@@ -248,6 +251,7 @@ impl IgnoreRules {
             files: HashMap::new(),
             located_files: Vec::new(),
             locator,
+            pending_files: pending_records(),
             prefixes: HashMap::new(),
             has_met_invalid_file: false,
         };
@@ -258,11 +262,7 @@ impl IgnoreRules {
     }
 
     pub(super) fn assume_patterns(&mut self, directory: &WorkspacePath, text: &str) {
-        let lines = text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .map(str::to_owned);
-        let _an_invalid_text_is_skipped = self.set_patterns(directory, lines.collect());
+        let _an_invalid_text_is_skipped = self.set_patterns(directory, lines_of(text));
     }
 
     /// Records where the patterns of the option, and of the ignore files around `link`, lead through links.
@@ -282,7 +282,11 @@ impl IgnoreRules {
         if self.files.contains_key(directory) {
             return Ok(());
         }
-        let Some(lines) = read_lines(directory)? else {
+        let lines = match pending_text(&mut self.pending_files, directory) {
+            Some(text) => Some(lines_of(&text)),
+            None => read_lines(directory)?,
+        };
+        let Some(lines) = lines else {
             self.files.insert(directory.clone(), None);
             return Ok(());
         };
@@ -576,11 +580,12 @@ pub(super) fn read_lines(
         return Err(failed("it does not lead to a regular file".into()));
     }
     let text = std::fs::read_to_string(&path).map_err(|error| failed(error.into()))?;
-    let lines = text
-        .trim_start_matches('\u{feff}')
-        .lines()
-        .map(str::to_owned);
-    Ok(Some(lines.collect()))
+    Ok(Some(lines_of(&text)))
+}
+
+fn lines_of(text: &str) -> Vec<String> {
+    let lines = text.trim_start_matches('\u{feff}').lines();
+    lines.map(str::to_owned).collect()
 }
 
 /// Whether a directory has an ignore file whose path is longer than the limit.

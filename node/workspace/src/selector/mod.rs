@@ -25,6 +25,7 @@ mod on_demand;
 mod path_records;
 mod pattern_locations;
 mod pattern_prefixes;
+mod pending_rules;
 mod private_links;
 
 use std::collections::BTreeSet;
@@ -59,6 +60,7 @@ pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY, Permi
 use self::path_records::PathRecords;
 pub use self::pattern_locations::PATTERN_LOCATIONS_DIRECTORY;
 use self::pattern_prefixes::PatternPrefixes;
+pub use self::pending_rules::{IgnoreFileRewrite, PENDING_IGNORE_FILES_DIRECTORY};
 pub use self::private_links::PRIVATE_LINKS_DIRECTORY;
 use self::private_links::PrivateLinks;
 use crate::capture::{WORKING_DIRECTORY_ENTRIES_MAX, is_index_or_indexed, is_script};

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use rustix::process::{FlockType, fcntl_getlk};
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
+use swarm_workspace::selector::{IgnoreFileRewrite, is_ignore_file};
 
 use super::commit::{ObsoleteFile, SETGID, append_counting};
 use super::journal::JournalRecord;
@@ -88,12 +89,19 @@ impl ChangeApplier {
         {
             return Ok(Some(ConflictCause::ChangedLocally));
         }
-        let conflict = self.write_into(step, status, staged).map_err(&at)?;
-        if conflict.is_none() {
-            self.log_written(path)?;
-            self.summary.files_replaced += 1;
+        let rewrite = is_ignore_file(path).then(|| {
+            let trash = self.trash.lock();
+            IgnoreFileRewrite::begin(trash.state_directory(), path, as_std_path(&step.staged))
+        });
+        let rewrite = rewrite.transpose().map_err(ApplyError::PrivacyRecord)?;
+        if let Some(conflict) = self.write_into(step, status, staged).map_err(&at)? {
+            rewrite.into_iter().for_each(IgnoreFileRewrite::withdraw);
+            return Ok(Some(conflict));
         }
-        Ok(conflict)
+        rewrite.into_iter().for_each(IgnoreFileRewrite::complete);
+        self.log_written(path)?;
+        self.summary.files_replaced += 1;
+        Ok(None)
     }
 
     /// Copies a file that stays at its path to the trash. Never replaces the complete copy of an interrupted

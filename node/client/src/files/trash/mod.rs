@@ -588,6 +588,11 @@ impl RunTrash {
         ))
     }
 
+    /// The user's state directory, which has the trash.
+    pub(super) fn state_directory(&self) -> &Path {
+        self.main_root.parent().unwrap_or(&self.main_root)
+    }
+
     /// The directory of the run's undo log.
     pub(super) fn run_directory(&self) -> PathBuf {
         self.main_root.join(&self.name)

@@ -28,7 +28,8 @@ use rustix::fs::OFlags;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{
-    ENVIRONMENT_MARKERS, FileSelector, is_deleted_file_name, is_ignore_file, is_reserved_name,
+    ENVIRONMENT_MARKERS, FileSelector, IgnoreFileRewrite, is_deleted_file_name, is_ignore_file,
+    is_reserved_name,
 };
 
 use self::dependents::DependentFileFinder;
@@ -646,6 +647,44 @@ impl<'a> RunReverter<'a> {
         {
             return Err(SkipReason::InputIsGone((*input).clone()));
         }
+        let rewrite = self.begin_ignore_file_rewrite(change);
+        let reverted = self.revert_by_kind(change, current);
+        match (rewrite, &reverted) {
+            (Some(rewrite), Ok(())) => rewrite.complete(),
+            // It may be half done.
+            (None, _) | (_, Err(SkipReason::Failed(_))) => {}
+            (Some(rewrite), Err(_)) => rewrite.withdraw(),
+        }
+        reverted
+    }
+
+    /// Records the original of an ignore file, if restoring that begins with removing or truncating the file.
+    fn begin_ignore_file_rewrite(
+        &mut self,
+        change: &PendingChange<'_>,
+    ) -> Option<IgnoreFileRewrite> {
+        let (RecordedChange::Placed { old: Some(old), .. }
+        | RecordedChange::Overwritten { old, .. }) = change.change
+        else {
+            return None;
+        };
+        let OriginalFate::Kept(kept) = &old.fate else {
+            return None;
+        };
+        let source = as_std_path(kept);
+        if !is_ignore_file(change.path) || self.is_dry_run() || !source.is_file() {
+            return None;
+        }
+        let begun = IgnoreFileRewrite::begin(self.trash.state_directory(), change.path, source);
+        // An undo must also work on a full disk, and the record only matters if it is killed.
+        begun.ok()
+    }
+
+    fn revert_by_kind(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+    ) -> StepResult {
         match change.change {
             RecordedChange::Placed { new, old, .. } => {
                 self.revert_placement(change, current, new, old.as_ref())
