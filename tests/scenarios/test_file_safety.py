@@ -1296,6 +1296,15 @@ class TestUndo:
         assert machine.succeed("swarm undo; stat -c %Y .").stdout == "5\n"
 
     @pytest.mark.full
+    def test_repeated_undo_sets_a_time_that_the_first_could_not(self, machine):
+        machine.succeed("touch -d @5 .; swarm run --once 'echo 1 > a'")
+
+        # The time is set through a descriptor of the parent directory.
+        failing = "strace -f -o ../trace -P $HOME -e inject=utimensat:error=EIO"
+        assert "modification time" in machine.run(f"{failing} swarm undo").stderr
+        assert machine.succeed("swarm undo; stat -c %Y .").stdout == "5\n"
+
+    @pytest.mark.full
     def test_sparse_original_is_kept_by_its_disk_usage(self, machine):
         line = """
             cd d; echo start > a; truncate -s 11M a; echo middle >> a; truncate -s 22M a

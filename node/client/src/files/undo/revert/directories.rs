@@ -1,5 +1,6 @@
 //! Removes, creates and moves directories, and gives them their former times at the end.
 
+use std::collections::HashSet;
 use std::io;
 
 use rustix::fs::OFlags;
@@ -192,7 +193,10 @@ impl RunReverter<'_> {
     }
 
     /// Gives each directory that has its former entries again its former time.
-    pub(super) fn restore_directories(&mut self) {
+    ///
+    /// Returns the log offsets of the directories for which that has failed.
+    pub(super) fn restore_directories(&mut self) -> HashSet<u64> {
+        let mut failed = HashSet::new();
         for entry in self.entries.iter().rev() {
             let UndoRecord::Directory(DirectoryState {
                 path,
@@ -224,15 +228,18 @@ impl RunReverter<'_> {
                 self.report.warnings.push(format!(
                     "cannot restore the modification time of the directory `{path}`: {error}"
                 ));
+                failed.insert(entry.offset);
             }
         }
+        failed
     }
 
     /// Keeps a repeated undo from setting the times again, after that of an earlier run has restored older ones.
-    pub(super) fn mark_directories_restored(&self) -> io::Result<()> {
+    pub(super) fn mark_directories_restored(&self, failed: &HashSet<u64>) -> io::Result<()> {
         for entry in self.entries.iter().rev() {
             if matches!(entry.record, UndoRecord::Directory(_))
                 && entry.state != RecordState::Undone
+                && !failed.contains(&entry.offset)
             {
                 self.log.set_state(entry.offset, RecordState::Undone)?;
             }

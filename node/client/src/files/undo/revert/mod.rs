@@ -299,14 +299,14 @@ impl<'a> RunReverter<'a> {
             }
             self.remove_temporary_links();
             self.trash.forget_sizes();
-            self.restore_directories();
+            let failed_directories = self.restore_directories();
             if let Err(error) = self.sync_changed_entries() {
                 self.report
                     .warnings
                     .push(format!("the undo may not survive a power failure: {error}"));
             }
             if self.report.skipped.is_empty() {
-                self.mark_directories_restored()?;
+                self.mark_directories_restored(&failed_directories)?;
             }
             self.log.file.sync_data()?;
             // An earlier undo may have been killed before it could name them.
