@@ -2,14 +2,12 @@
 
 import logging
 import os
-import random
 import signal
 import subprocess
 import sys
 import warnings
 from pathlib import Path
 from random import gauss
-from typing import Any
 
 import numpy
 import pytest
@@ -101,21 +99,6 @@ def test_imported_random_functions_do_not_repeat_their_numbers() -> None:
     with swarm.Executor() as pool:
         draws = [*swarm.map(draw, range(15)), *pool.map(draw, range(15))]
     assert len({number for pair in draws for number in pair}) == 60
-
-
-@pytest.mark.filterwarnings("error")
-@pytest.mark.full
-def test_shared_generator_causes_a_warning() -> None:
-    def draw(generator: Any) -> Any:
-        return generator.random()
-
-    shared = random.Random(1)
-    with pytest.warns(RuntimeWarning, match="same random numbers"):
-        list(swarm.map(lambda _: shared.random(), range(2)))
-    generator = numpy.random.default_rng(1)
-    with pytest.warns(RuntimeWarning, match="same `Generator`"):
-        list(swarm.map(draw, [generator] * 2))
-    assert len(set(swarm.map(draw, generator.spawn(2)))) == 2
 
 
 @pytest.mark.full

@@ -1,7 +1,6 @@
 import asyncio
 import concurrent.futures
 import itertools
-import multiprocessing
 import operator
 import time
 from collections.abc import Iterator
@@ -11,7 +10,6 @@ import joblib
 import pytest
 
 import swarm
-from swarm import _executor
 from tests.python_sdk.support import DEADLINE_SECONDS, SLOTS, wait_until
 
 FOREVER_SECONDS = 3600
@@ -101,11 +99,6 @@ def test_failed_initializer_breaks_the_executor() -> None:
             pool.submit(abs, 1)
 
 
-def test_fork_context_causes_a_warning() -> None:
-    with pytest.warns(RuntimeWarning, match="initializer"):
-        swarm.Executor(2, multiprocessing.get_context("fork"))
-
-
 @pytest.mark.full
 def test_map_reads_at_most_its_buffer_ahead() -> None:
     numbers = itertools.count()
@@ -113,19 +106,6 @@ def test_map_reads_at_most_its_buffer_ahead() -> None:
         results = pool.map(abs, numbers, buffersize=4)
         assert list(itertools.islice(results, 10)) == list(range(10))
     assert next(numbers) == 14
-
-
-@pytest.mark.full
-def test_long_iterator_is_read_lazily_but_completely(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(_executor, "READ_AHEAD_CALLS_MAX", 5)
-    numbers = iter(range(20))
-    with swarm.Executor() as pool:
-        with pytest.warns(RuntimeWarning, match="buffersize"):
-            results = pool.map(abs, numbers)
-        assert operator.length_hint(numbers) == 15
-    assert list(results) == list(range(20))
 
 
 @pytest.mark.full
@@ -138,16 +118,6 @@ def test_joblib_backend_runs_calls() -> None:
         # Two loops overlap.
         negated = joblib.Parallel()(map(joblib.delayed(operator.neg), squares))
     assert negated == [-(number**2) for number in range(20)]
-
-
-@pytest.mark.full
-def test_joblib_loop_that_relies_on_threads_gets_a_warning() -> None:
-    table: dict[int, int] = {}
-    loop = joblib.Parallel(2, "swarm", prefer="threads")
-    with pytest.warns(RuntimeWarning, match="prefers threads"):
-        loop(joblib.delayed(operator.setitem)(table, key, 1) for key in range(2))
-    with pytest.warns(RuntimeWarning, match="prefers threads"):
-        loop(joblib.delayed(table.setdefault)(key, 1) for key in range(2))
 
 
 def test_joblib_batches_tiny_calls_despite_a_long_round_trip() -> None:

@@ -478,18 +478,6 @@ def test_added_mime_types_are_inherited(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_formatter_that_a_call_sets_is_reported(tmp_path: Path) -> None:
-    script = """
-        import logging
-        logging.basicConfig()
-        def work(name): logging.root.handlers[0].setFormatter(logging.Formatter(name + "%(msg)s"))
-        if __name__ == "__main__":
-            list(swarm.map(work, "a"))
-    """
-    assert "has set the format" in run_script(script, tmp_path).stderr
-
-
-@pytest.mark.full
 def test_levels_default_context_and_temporary_directory_are_inherited(
     tmp_path: Path,
 ) -> None:
@@ -578,9 +566,7 @@ def test_filter_of_the_main_block_can_redact_arguments(tmp_path: Path) -> None:
             logging.getLogger("app").addFilter(redact)
             list(swarm.map(work, [0]))
     """
-    run = run_script(script, tmp_path)
-    assert run.stdout == "***\n0.5%\n"
-    assert "without its `args`" in run.stderr
+    assert run_script(script, tmp_path).stdout == "***\n0.5%\n"
 
 
 @pytest.mark.full
@@ -772,49 +758,6 @@ def test_formula_sees_a_variable_that_the_main_block_has_set(tmp_path: Path) -> 
             print(*swarm.map(evaluate, ["10 * RATE"]))
     """
     assert run_script(script, tmp_path).stdout == "20\n"
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_exit_handler_that_spawned_workers_would_run_is_reported(
-    tmp_path: Path, method: str
-) -> None:
-    script = f"""
-        import atexit, multiprocessing
-        @atexit.register
-        def flush(): pass
-        def work(_): return 1
-        if __name__ == "__main__":
-            multiprocessing.set_start_method("{method}")
-            list(swarm.map(work, [1]))
-    """
-    stderr = run_script(script, tmp_path).stderr
-    assert ("exit handler" in stderr) == (method == "spawn")
-
-
-@pytest.mark.parametrize(
-    "source, warning",
-    [
-        ("import atexit; atexit.register(print)", "exit handler that `store.py`"),
-        (
-            "class Writer:\n    def __del__(self): pass\nit = Writer()",
-            "global `Writer`",
-        ),
-    ],
-)
-def test_cleanup_of_a_module_that_spawned_workers_would_run_is_reported(
-    tmp_path: Path, source: str, warning: str
-) -> None:
-    (tmp_path / "store.py").write_text(source)
-    script = """
-        import multiprocessing, store
-        def work(_): return 1
-        if __name__ == "__main__":
-            multiprocessing.set_start_method("spawn")
-            with swarm.Pool(1) as pool:
-                pool.map(work, [1])
-    """
-    assert warning in run_script(script, tmp_path).stderr
 
 
 def test_spawned_workers_keep_what_their_import_has_read(tmp_path: Path) -> None:

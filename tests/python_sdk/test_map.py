@@ -9,7 +9,6 @@ import threading
 import time
 import types
 import uuid
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -155,15 +154,16 @@ def test_node_failure_loses_no_results() -> None:
 
 
 @pytest.mark.full
-def test_detached_job_without_a_replica_warns() -> None:
+def test_detached_job_without_a_replica_warns(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with swarm.local(nodes=2, disk="1GiB") as processes:
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
-            assert list(swarm.map(abs, [-1], detach=True)) == [1]
+        assert list(swarm.map(abs, [-1], detach=True)) == [1]
+        assert "only on this machine" not in capsys.readouterr().err
         processes[1].kill()
         processes[1].wait()
-        with pytest.warns(RuntimeWarning, match="only on this machine"):
-            assert list(swarm.map(abs, [-2], detach=True)) == [2]
+        assert list(swarm.map(abs, [-2], detach=True)) == [2]
+        assert "only on this machine" in capsys.readouterr().err
 
 
 def test_unavailable_node_error_suggests_starting_one(

@@ -24,11 +24,9 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
-import cloudpickle
-
 from . import _paths, _wire
 from ._blobs import BlobPool
-from ._errors import Error, warn
+from ._errors import Error
 from ._future import Future
 from ._machine_local import MachineLocalStateError, is_instance
 from ._main_script import MainScript
@@ -59,8 +57,6 @@ CONTAINER_DEPTH_MAX = 2
 SEPARATE_ARGUMENTS_MAX = 32
 # The number of large arguments, and of sets of definitions, whose pickles a pass reuses.
 CACHED_PICKLES_MAX = 32
-# The number of random number generators whose state is remembered.
-GENERATORS_MAX = 256
 INERT_ITERABLES = {list, tuple, range, set, frozenset, dict, str, itertools.repeat}
 
 
@@ -157,8 +153,6 @@ class CallCapturer:
         self.sends_modules = sends_modules
         self.converts_arrays = True
         self._context = spawned_context()
-        self._generators: dict[int, tuple[Any, bytes]] = {}
-        self._has_warned = False
         self._would_fork = would_fork
 
     @functools.cached_property
@@ -184,23 +178,6 @@ class CallCapturer:
             would_fork=self._would_fork,
             sends_modules=self.sends_modules,
         )
-
-    def check_generator(self, generator: Any) -> None:
-        """Warn if a random number generator was sent in the same state before."""
-        if self._has_warned:
-            return
-        if len(self._generators) >= GENERATORS_MAX:
-            self._generators.clear()
-        entry = (generator, cloudpickle.dumps(generator))
-        previous = self._generators.get(id(generator))
-        self._generators[id(generator)] = entry
-        if entry == previous:
-            self._has_warned = True
-            warn(
-                f"several calls get a copy of the same `{type(generator).__name__}`, so "
-                "they draw the same random numbers\n"
-                "hint: pass each call its own seed, or a generator from `rng.spawn(n)`"
-            )
 
 
 class CapturePass:
@@ -268,9 +245,6 @@ class CapturePass:
         if name == "<lambda>" or not hasattr(sys.modules["__main__"], "__file__"):
             call.anonymous_code = describe_code(function)
         call.argument_paths = _paths.in_arguments([*args, *kwargs.values()])
-        generators = {id(it): it for pickler in picklers for it in pickler.generators}
-        for generator in generators.values():
-            self._capturer.check_generator(generator)
         return call
 
     def capture_definitions(self, function: Callable[..., Any]) -> None:

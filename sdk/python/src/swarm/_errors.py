@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import pickle
 import re
 import sys
-import types
-import warnings
 from collections.abc import Mapping
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any
@@ -169,14 +168,10 @@ def print_message(text: str) -> None:
     print(f"swarm: {sanitize(text)}", file=sys.stderr)
 
 
-def warn(message: str) -> None:
-    """Issue a `RuntimeWarning` that points at the user's code."""
-    frame: types.FrameType | None = sys._getframe()
-    level = 1
-    while frame and frame.f_globals.get("__package__") == __package__:
-        frame = frame.f_back
-        level += 1
-    warnings.warn(message, RuntimeWarning, stacklevel=level)
+@functools.cache
+def warn_once(message: str) -> None:
+    """Print a warning, unless this process has printed it before."""
+    print_message(f"warning: {message}")
 
 
 # Tracebacks show `swarm.Error` instead of the private module.

@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 from . import _node, _settings
 from ._capture import CallCapturer, CapturedCall, CapturePass
 from ._dispatch import BATCH_SECONDS_MAX, Dispatcher, QueuedCall, dependency_error
-from ._errors import SerializationError, print_message, warn
+from ._errors import SerializationError, print_message
 from ._future import Future
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._own_modules import is_global
@@ -30,8 +30,6 @@ T = TypeVar("T")
 
 STATELESS_CALLABLES = (BuiltinFunctionType, FunctionType, type)
 
-# `Executor.map` reads this many items of an input of unknown length before it returns.
-READ_AHEAD_CALLS_MAX = 20_000
 # Dask keeps this many calls per slot in flight.
 DASK_CALLS_PER_SLOT = 8
 
@@ -47,8 +45,8 @@ class Executor(futures.Executor):
 
     Args:
         max_workers: The maximum number of calls that run at once. Unlimited by default.
-        mp_context: Accepted for compatibility. Workers always start like those of the
-            ``"spawn"`` method, so ``"fork"`` causes a warning.
+        mp_context: Its start method decides whether calls get the variables of your modules and
+            the settings of libraries, as with ``"fork"``.
         initializer: A function that each worker process runs before its first call. If it
             raises, all calls fail with `concurrent.futures.process.BrokenProcessPool`.
         initargs: The arguments of the initializer.
@@ -128,7 +126,7 @@ class Executor(futures.Executor):
         keep: str | None = None,
     ) -> None:
         options = JobOptions.from_arguments(locals())
-        check_pool_arguments(mp_context, initializer, max_tasks_per_child)
+        check_pool_arguments(initializer, max_tasks_per_child)
         if dask := sys.modules.get("dask"):
             # The default shuffle uses a local directory, which other machines lack.
             dask.config.set({"dataframe.shuffle.method": "tasks"})
@@ -151,7 +149,7 @@ class Executor(futures.Executor):
             is_new_pool=False,
         )
         if initializer is not None:
-            # Its own capturer keeps a generator in `initargs` apart from those of calls.
+            # Its own capturer leaves the directory and variables to be read at the first call.
             initializer_pass = CallCapturer(
                 connection.pool,
                 self._capturer.script,
@@ -168,7 +166,6 @@ class Executor(futures.Executor):
         self._shutdown_lock = threading.RLock()
         self._is_shut_down = False
         self._has_read_settings = False
-        self._unread_maps: set[MapFeeder[Any]] = set()
 
     def __repr__(self) -> str:
         state = "shut down, " if self._is_shut_down else ""
@@ -234,8 +231,7 @@ class Executor(futures.Executor):
             chunksize: The number of consecutive calls that share a copy of `fn`, if that is a bound
                 method or another object with state. Short calls are batched automatically.
             buffersize: Read the input lazily, at most this many items ahead of the results
-                that you have taken. By default, it is read now. Only an iterator with more
-                than 20,000 items is read lazily beyond those, with a warning.
+                that you have taken. By default, it is read now.
 
         Returns:
             An iterator over the return values, in input order. It raises what a call has
@@ -265,15 +261,7 @@ class Executor(futures.Executor):
                 self.map(call, chunks, timeout=timeout, buffersize=buffersize)
             )
         feeder = MapFeeder(self, fn, iterables)
-        is_finite = any(isinstance(iterable, Sized) for iterable in iterables)
-        feeder.feed(buffersize or (None if is_finite else READ_AHEAD_CALLS_MAX))
-        if not (buffersize or feeder.is_exhausted):
-            warn(
-                f"the input has {READ_AHEAD_CALLS_MAX} items or more, so the rest is read "
-                "later, as you take results\n"
-                "hint: pass a list to read it now, or `buffersize` to read it lazily"
-            )
-            self._unread_maps.add(feeder)
+        feeder.feed(buffersize)
         return feeder.results(deadline)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -285,8 +273,6 @@ class Executor(futures.Executor):
             cancel_futures: Whether to cancel the calls that have not started.
         """
         try:
-            while self._unread_maps and not cancel_futures:
-                self._unread_maps.pop().feed(None)
             with self._shutdown_lock:
                 self._is_shut_down = True
             self._dispatcher.submitter.workers.close()
@@ -384,7 +370,6 @@ class MapFeeder(Generic[T]):
         self.capture_pass.forget_arguments()
 
     def results(self, deadline: float | None) -> Iterator[T]:
-        self.executor._unread_maps.discard(self)
         try:
             while self.futures:
                 timeout = None if deadline is None else deadline - time.monotonic()
@@ -414,11 +399,7 @@ def flatten(chunks: Iterator[list[T]]) -> Iterator[T]:
         yield from chunk
 
 
-def check_pool_arguments(
-    mp_context: multiprocessing.context.BaseContext | None,
-    initializer: object,
-    max_tasks_per_child: object,
-) -> None:
+def check_pool_arguments(initializer: object, max_tasks_per_child: object) -> None:
     if initializer is not None and not callable(initializer):
         raise TypeError("initializer must be a callable")
     if max_tasks_per_child is not None:
@@ -426,8 +407,3 @@ def check_pool_arguments(
             raise TypeError("max_tasks_per_child must be an integer")
         if max_tasks_per_child <= 0:
             raise ValueError("max_tasks_per_child must be >= 1")
-    if mp_context is not None and mp_context.get_start_method() == "fork":
-        warn(
-            "workers cannot be forked from this process, so they do not inherit changes "
-            "to imported modules\nhint: pass such state to an `initializer`"
-        )

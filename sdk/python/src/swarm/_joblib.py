@@ -7,7 +7,6 @@ so that options apply to each call, and calls share their large arguments.
 from __future__ import annotations
 
 import threading
-import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -21,11 +20,9 @@ from joblib.parallel import (
 
 from . import _node
 from ._capture import CapturePass
-from ._errors import warn
 from ._executor import Executor
 from ._future import Future
 from ._options import with_lists
-from ._paths import is_user_code
 from ._worker.joblib_call import NestedCall
 
 # The arguments of `joblib.Parallel` that only concern local backends.
@@ -80,7 +77,6 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         super().__init__(**kwargs)
         self.is_exclusive = is_exclusive
         self.capture_pass: CapturePass | None = None
-        self.may_expect_threads = False
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **kwargs: Any) -> int:
         if self.effective_n_jobs(n_jobs) == 1:
@@ -96,9 +92,6 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
                 )
             )
         self.parallel = parallel
-        self.may_expect_threads = kwargs.get("prefer") == "threads"
-        if self.may_expect_threads and is_loop_of_user():
-            self.warn_about_threads()
         # Each loop reads the options anew.
         self.backend_kwargs.update(with_lists(self.backend_kwargs))
         arguments = {**self.backend_kwargs, **kwargs}
@@ -161,19 +154,7 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         return batch
 
     def retrieve_result_callback(self, out: BatchCompletion) -> list[Any]:
-        results = [future.result() for future in out.futures]
-        # Libraries prefer threads for speed too, but then their calls return their results.
-        if self.may_expect_threads and any(it is None for it in results):
-            self.warn_about_threads()
-        return results
-
-    def warn_about_threads(self) -> None:
-        self.may_expect_threads = False
-        warn(
-            "a loop that prefers threads runs in other processes, so what its calls write "
-            "to their arguments or variables is lost\n"
-            'hint: remove `prefer="threads"`, or keep the loop here with `require="sharedmem"`'
-        )
+        return [future.result() for future in out.futures]
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         self.executor.cancel()
@@ -184,15 +165,6 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         if self.is_exclusive:
             self.executor.shutdown(wait=False)
         self.reset_batch_stats()
-
-
-def is_loop_of_user() -> bool:
-    """Return whether the user's code, rather than a library, has called into joblib."""
-    for frame, _ in traceback.walk_stack(None):
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in ("joblib", __package__):
-            return is_user_code(frame.f_code)
-    return False
 
 
 joblib.register_parallel_backend("swarm", SwarmBackend)

@@ -59,21 +59,15 @@ def encode_arguments(record: logging.LogRecord) -> dict[str, Any]:
             encoded = encode_field((record.msg, record.args))
             if len(repr(encoded)) <= ARGUMENTS_LENGTH_MAX:
                 return {"args": encoded}
-    return {"args": None} if record.args else {}
+    return {}
 
 
-def restore_arguments(fields: dict[str, Any]) -> bool:
-    """Put them in the place of the decoded message, provided that they give the same text.
-
-    Returns whether the record now has all the arguments that the call has passed.
-    """
-    if "args" not in fields:
-        return True
+def restore_arguments(fields: dict[str, Any]) -> None:
+    """Put them in the place of the decoded message, provided that they give the same text."""
     with contextlib.suppress(Exception):  # they are absent, or do not fit
         template, arguments = fields.pop("args")
         if template % arguments == fields["msg"]:
             fields.update(msg=template, args=arguments)
-    return "args" in fields
 
 
 def encode_field(value: Any, depth: int = 0) -> Any:

@@ -11,7 +11,7 @@ from . import _job, _node, _progress, _reuse, _settings, _wire
 from ._capture import CallCapturer, CapturedCall, is_inert
 from ._client import Submission
 from ._dispatch import dependency_error
-from ._errors import Error, warn
+from ._errors import Error, warn_once
 from ._job import Job, ResultCollector
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._submit import JobSubmitter
@@ -70,7 +70,7 @@ def map(
     Args:
         function: The function to call.
         *iterables: One per positional parameter, as for the built-in `map`. For an endless
-            input, use `Executor.map`.
+            input, use `Executor.map` with ``buffersize``.
         chunksize: The number of calls per task. By default, there are 32 tasks per slot.
         detach: Keep the job running if this process exits or is interrupted. `swarm.job`
             gets its results later.
@@ -242,7 +242,9 @@ def warn_if_not_replicated(connection: _node.Connection, job_id: str) -> None:
     # Older nodes do not report replicas.
     data = client.retry(lambda: client.get(f"/v1/jobs/{job_id}/data"))
     if data.get("has_replica") is False:
-        warn(f"no other node is reachable, so {job_id} is stored only on this machine")
+        warn_once(
+            f"no other node is reachable, so {job_id} is stored only on this machine"
+        )
 
 
 def capture_call(

@@ -139,7 +139,6 @@ class DependencyPickler(cloudpickle.Pickler):
 
     Attributes:
         definitions: The functions and classes that the pickle refers to, by their ids.
-        generators: The random number generators that the object contains.
         has_cache: Whether it contains a function with `functools.cache`.
     """
 
@@ -164,7 +163,6 @@ class DependencyPickler(cloudpickle.Pickler):
         self.variables_start = sys.maxsize
         self.output = Pickled(buffers=self.buffers.blobs)
         self.definitions: dict[int, Any] = {}
-        self.generators: list[Any] = []
         self.has_cache = False
 
     def serialize(self, value: Any) -> Pickled:
@@ -359,7 +357,6 @@ class DependencyPickler(cloudpickle.Pickler):
             legacy = sys.modules.get("numpy.random.mtrand")
             if legacy and value is legacy._rand:
                 return operator.attrgetter("_rand"), (legacy,)
-            self.generators.append(value)
         return reduce_environment(value) or NotImplemented
 
 

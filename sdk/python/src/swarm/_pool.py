@@ -70,7 +70,7 @@ class Pool:
         initializer: A function that each worker process runs before its first call.
         initargs: The arguments of the initializer.
         maxtasksperchild: The number of calls or chunks after which a worker is replaced.
-        context: Accepted for compatibility, like ``mp_context`` of `Executor`.
+        context: Like ``mp_context`` of `Executor`.
         **options: The options of `Executor`, such as ``memory`` and ``import_main``.
 
     Raises:

@@ -41,7 +41,6 @@ from ._results import (
     missing_module_error,
     report_differences,
     report_missed_library_modules,
-    report_skipped_cleanups,
 )
 from ._worker_pool import WorkerPool
 
@@ -310,7 +309,6 @@ class RemoteJob:
         if truncation := record.get("truncation"):
             print_message(f"warning: {truncation}")
         report_differences(events)
-        report_skipped_cleanups(events)
         report_missed_library_modules(optional)
         # Some of the files have arrived, so the calls cannot be repeated to find the culprit.
         results = [

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import importlib.util
 import json
 import linecache
@@ -31,6 +30,7 @@ from ._errors import (
     WorkerCrashError,
     import_hint,
     print_message,
+    warn_once,
 )
 from ._installation import current_installation
 from ._log_fields import restore_arguments
@@ -53,8 +53,6 @@ HINTS = {
 }
 UNSENT_MODEL_LINE = re.compile(f"^{_wire.UNSENT_MODEL_PREFIX}(\\S+)$", re.MULTILINE)
 
-reported_differences: set[str] = set()
-reported_cleanups: set[str] = set()
 reported_library_modules: set[str] = set()
 # Local classes that were pickled by value, because workers cannot import them.
 classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
@@ -284,23 +282,11 @@ def add_source_line(frame: re.Match[str]) -> str:
 def report_differences(events: Iterable[_wire.Event]) -> None:
     """Warn about the variables that may have other values in a worker, each only once."""
     differences = {it.name for it in events if isinstance(it, _wire.StateDifference)}
-    for name in sorted(differences - reported_differences):
-        reported_differences.add(name)
-        print_message(
-            f"warning: your program's value of `{name}` cannot be sent, so calls use the one "
+    for name in sorted(differences):
+        warn_once(
+            f"your program's value of `{name}` cannot be sent, so calls use the one "
             "that the script's top level assigns\n"
             "hint: set it in a function that you pass as `initializer=`"
-        )
-
-
-def report_skipped_cleanups(events: Iterable[_wire.Event]) -> None:
-    """Warn about the code that workers do not run when they exit, each only once."""
-    skipped = {it.description for it in events if isinstance(it, _wire.SkippedCleanup)}
-    for description in sorted(skipped - reported_cleanups):
-        reported_cleanups.add(description)
-        print_message(
-            f"warning: workers do not run {description}, unlike spawned ones\n"
-            "hint: if it saves what calls have done, register it with `atexit` in an `initializer`"
         )
 
 
@@ -331,7 +317,7 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         filename = quotable_name(event.filename)
         warnings.showwarning(message, category, filename, event.line)  # type: ignore[arg-type]
         return
-    has_arguments = restore_arguments(event.fields)
+    restore_arguments(event.fields)
     record = logging.makeLogRecord(event.fields)
     if event.exception:
         error = rebuild_logged_exception(event.exception)
@@ -341,8 +327,6 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
     logger = logging.getLogger(record.name)
     if record.levelno <= logger.manager.disable or record.levelno < own_level(logger):
         return
-    if not has_arguments and has_filter(without_filters(logger, event.applied_filters)):
-        warn_about_lost_arguments()
     if logger is logging.root and not logger.handlers:
         # Like the handler that `logging.info` would have installed in a local worker.
         handler = logging.StreamHandler()
@@ -357,24 +341,6 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         for added in handlers:
             if record.levelno >= added.level:
                 added.handle(record)
-
-
-def has_filter(logger: logging.Logger) -> bool:
-    """Return whether a logger, or a handler of it or its ancestors, has a filter."""
-    lineage = [logger]
-    while parent := lineage[-1].parent:
-        lineage.append(parent)
-    handlers = [handler for it in lineage for handler in it.handlers]
-    return bool(logger.filters) or any(it.filters for it in handlers)
-
-
-@functools.cache
-def warn_about_lost_arguments() -> None:
-    print_message(
-        "warning: your log filters get a call's record without its `args`, which exceed "
-        "4 KiB or cannot be sent\n"
-        "hint: to redact them, add the filter to the logger in an `initializer`"
-    )
 
 
 def added_handlers(

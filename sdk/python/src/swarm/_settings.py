@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from ._errors import warn
+from ._errors import warn_once
 
 # The changed values of one group, by their names.
 Values = dict[str, Any]
@@ -351,7 +351,7 @@ def read_all() -> dict[str, bytes]:
             ):
                 groups[name] = cloudpickle.dumps(dict(values))
         except Exception as error:
-            warn(f"calls do not inherit the settings of {name}: {error!r}")
+            warn_once(f"calls do not inherit the settings of {name}: {error!r}")
     return groups
 
 

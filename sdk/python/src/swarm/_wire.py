@@ -23,7 +23,7 @@ from typing import Any, Literal, NamedTuple
 from ._log_fields import decode_field
 
 # Identifies this format in a job's labels, for `swarm.job`.
-FORMAT_VERSION = "5"
+FORMAT_VERSION = "6"
 # A pickle or buffer of at least this size is a blob of its own.
 BLOB_BYTES_MIN = 64 << 10
 # The variable that identifies the calling process. It is set in every worker.
@@ -324,26 +324,6 @@ class StateDifference(NamedTuple):
     name: str
 
 
-class SkippedCleanup(NamedTuple):
-    """Code of the user that a spawned worker would run when it exits, such as ``the exit handler `f` ``."""
-
-    description: str
-
-
-class WorkerIdentity(NamedTuple):
-    """A worker process.
-
-    Attributes:
-        token: Unique among all workers.
-        pid: Its `os.getpid`.
-        number: The number in the name of its `multiprocessing.current_process`.
-    """
-
-    token: str
-    pid: int
-    number: int
-
-
 # What a call reports on standard error, as it happens.
 LiveEvent = WarningRecord | LogRecord
 LIVE_EVENT_TYPES: dict[str, type[LiveEvent]] = {
@@ -351,23 +331,7 @@ LIVE_EVENT_TYPES: dict[str, type[LiveEvent]] = {
     "log": LogRecord,
 }
 # What it reports with its outcome.
-Event = (
-    MissedImport
-    | MissedLibraryImports
-    | EntryPointLookup
-    | StateDifference
-    | SkippedCleanup
-)
-
-
-class FileUsage(NamedTuple):
-    """What the node cannot tell from the files that a call leaves. Paths are absolute.
-
-    Attributes:
-        returned_temporary: The paths in its return value that exist in a temporary directory.
-    """
-
-    returned_temporary: tuple[str, ...] = ()
+Event = MissedImport | MissedLibraryImports | EntryPointLookup | StateDifference
 
 
 class CallOutcome(NamedTuple):
@@ -382,7 +346,7 @@ class CallOutcome(NamedTuple):
         seconds: The time spent on the call, without loading its definitions.
         events: What the worker has noticed during it.
         origin: Set if the call was suspended in an earlier generation.
-        files: ``None`` if there is nothing to report.
+        temporary_paths: The paths in its return value that exist in a temporary directory.
     """
 
     kind: Literal[
@@ -399,7 +363,7 @@ class CallOutcome(NamedTuple):
     seconds: float = 0
     events: tuple[Event, ...] = ()
     origin: CallOrigin | None = None
-    files: FileUsage | None = None
+    temporary_paths: tuple[str, ...] = ()
 
 
 class TaskReport(NamedTuple):
@@ -408,12 +372,12 @@ class TaskReport(NamedTuple):
     Attributes:
         outcomes: One for each call that was not handed back, in order. Of the calls
             that the node scheduled, only those that have finished and have no parent.
-        workers: The processes that have run the calls.
+        workers: A unique token for each process that has run the calls.
         other_events: The events of the calls without an outcome.
     """
 
     outcomes: list[CallOutcome]
-    workers: tuple[WorkerIdentity, ...]
+    workers: tuple[str, ...]
     other_events: tuple[Event, ...] = ()
 
 

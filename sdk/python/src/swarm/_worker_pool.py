@@ -1,4 +1,4 @@
-"""The workers of one executor: keeps them from expiring, and checks that they are distinct."""
+"""The workers of one executor: keeps them from expiring, and notices if a single one is replaced."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ import uuid
 import weakref
 from collections.abc import Iterable
 
-from . import _node, _wire
+from . import _node
 from ._client import NodeClient
-from ._errors import Error, print_message
+from ._errors import Error, warn_once
 
 # The label by which nodes know the pool of a job.
 POOL_LABEL = "worker-pool"
 # A renewal lasts a minute.
 RENEWAL_INTERVAL_SECONDS = 15
-# The number of workers that are compared with later ones.
-REMEMBERED_WORKERS_MAX = 10_000
 
 # As in `multiprocessing`, the numbers continue from one pool to the next.
 worker_numbers = itertools.count(1)
@@ -42,8 +40,6 @@ class WorkerPool:
         self.preferred_node: str | None = None
         self._is_single = is_single
         self._single_token: str | None = None
-        self._tokens: dict[tuple[str, int], str] = {}
-        self._warnings: set[str] = set()
         self._closed = threading.Event()
         self._is_renewed = False
 
@@ -58,46 +54,16 @@ class WorkerPool:
         """Let the idle workers expire."""
         self._closed.set()
 
-    def observe(
-        self, workers: Iterable[_wire.WorkerIdentity], node: str | None
-    ) -> None:
-        """Note the workers of a task, and warn if they differ from those of a local pool."""
-        for worker in workers:
-            self._check_distinct(worker)
-            if self._is_single:
-                self._check_same(worker)
-                self.preferred_node = node
-
-    def _check_distinct(self, worker: _wire.WorkerIdentity) -> None:
-        if len(self._tokens) > REMEMBERED_WORKERS_MAX:
-            self._tokens.clear()
-        identities = {
-            "os.getpid()": worker.pid,
-            "multiprocessing.current_process().name": worker.number,
-        }
-        for expression, value in identities.items():
-            if (
-                self._tokens.setdefault((expression, value), worker.token)
-                != worker.token
-            ):
-                self._warn_once(
-                    f"two workers have the same `{expression}`\nhint: if calls derive a seed "
-                    "or a file name from it, pass them one as an argument instead"
+    def observe(self, tokens: Iterable[str], node: str | None) -> None:
+        """Note the workers of a task, and warn if a local pool would have had only one."""
+        for token in tokens if self._is_single else ():
+            if self._single_token not in (None, token):
+                warn_once(
+                    "the pool's only worker was replaced, so later calls do not see the variables "
+                    "that earlier ones have changed\nhint: if calls depend on them, return the "
+                    "state, and pass it to the next call"
                 )
-
-    def _check_same(self, worker: _wire.WorkerIdentity) -> None:
-        if self._single_token not in (None, worker.token):
-            self._warn_once(
-                "the pool's only worker was replaced, so later calls do not see the variables "
-                "that earlier ones have changed\nhint: if calls depend on them, return the "
-                "state, and pass it to the next call"
-            )
-        self._single_token = worker.token
-
-    def _warn_once(self, message: str) -> None:
-        if message not in self._warnings:
-            self._warnings.add(message)
-            print_message(f"warning: {message}")
+            self._single_token, self.preferred_node = token, node
 
 
 def renew(client: NodeClient, pool_id: str, closed: threading.Event) -> None:

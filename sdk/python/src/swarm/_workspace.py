@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from . import _file_offsets, _wire
-from ._errors import Error, WorkspaceError, describe_remedy, print_message
+from ._errors import Error, WorkspaceError, describe_remedy, warn_once
 from ._node import Connection
 from ._options import JobOptions, as_strings, expand_home
 from ._paths import CallPaths
@@ -49,7 +49,6 @@ MISS_KINDS = {"resolved", "missed"}
 # How often a call runs again with the files that it has missed.
 REPEATS_MAX = 20
 
-printed_warnings: set[str] = set()
 # Calls share a worker only while this is unchanged.
 worker_generation = 0
 
@@ -168,9 +167,7 @@ def capture(
         lambda: connection.helper.request("capture", request)
     )
     for warning in response["warnings"]:
-        if warning not in printed_warnings:
-            printed_warnings.add(warning)
-            print_message(f"warning: {warning}")
+        warn_once(warning)
     key = response["workspace"]
     attachments = {}
     if len(key["blobs"]) > INLINE_BLOBS_MAX:
@@ -268,7 +265,7 @@ def replace_workers() -> None:
 
 def lost_file_error(outcome: _wire.CallOutcome) -> WorkspaceError | None:
     """Return an error if a call returned the path of a file that stayed on its node."""
-    for path in outcome.files.returned_temporary if outcome.files else ():
+    for path in outcome.temporary_paths:
         if not os.path.lexists(path):
             return WorkspaceError(
                 f"a call returned the path `{path}`, but temporary files stay on the node\n"

@@ -36,6 +36,7 @@ from .files import (
     flush_streams,
     has_busy_thread,
     open_result_files,
+    temporary_paths,
 )
 from .identity import become_worker, refuse_breakpoint
 from .import_effects import (
@@ -186,7 +187,6 @@ class CallRunner:
         self.pool_id: str | None = None
         self.import_failure: _wire.CallOutcome | None = None
         self.files_of_import: list[OpenFile] = []
-        self.skipped_cleanups: list[str] = []
         self.initializer_outcome: _wire.CallOutcome | None = None
         self.pid = os.getpid()
 
@@ -264,13 +264,7 @@ class CallRunner:
             )
         if os.getpid() != self.pid:
             os._exit(0)
-        classes = skip_destructors(gc.get_objects())
-        if not startup.would_fork:
-            files = self.workspace.exit_handlers.dropped_in
-            self.skipped_cleanups = [
-                *(f"the exit handler that `{it}` registers" for it in files),
-                *(f"the destructor of a global `{it.__name__}`" for it in classes),
-            ]
+        skip_destructors(gc.get_objects())
         self.files_of_import = flush_open_files()
 
     def run_calls(self, task: TaskDirectory, request: RunRequest) -> RequestFinished:
@@ -378,15 +372,14 @@ class CallRunner:
             # The call has forked, and has returned in both processes.
             os._exit(0)
         seconds = time.monotonic() - started_at
-        # The initializer's files are reported with those of the first call.
-        files = None if is_initializer else self.workspace.take_usage(value)
+        paths = () if is_initializer else temporary_paths(value)
         events = self.context.take_events()
         if not is_initializer:
             differences = self.loader.variables.take_differences()
             events += tuple(map(_wire.StateDifference, differences))
-            events += tuple(map(_wire.SkippedCleanup, self.skipped_cleanups))
-            self.skipped_cleanups = []
-        outcome = outcome._replace(seconds=seconds, events=events, files=files)
+        outcome = outcome._replace(
+            seconds=seconds, events=events, temporary_paths=paths
+        )
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)
 

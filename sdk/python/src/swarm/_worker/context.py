@@ -29,10 +29,6 @@ LIBRARY_FILE = re.compile(rf".*/(site|dist)-packages/|{_wire.PORTABLE_SITE}/")
 # A worker repeats its first lookups in each call's outcome. It reports later ones once.
 REPEATED_LOOKUPS_MAX = 64
 METADATA_MODULES = ("importlib.metadata", "importlib_metadata")
-IGNORED_FORMATTER_WARNING = (
-    b"warning: a call has set the format of a root handler, but your program formats the records\n"
-    b"hint: pass the values with `extra=` or a `logging.LoggerAdapter`\n"
-)
 PLAIN_FORMATTER = logging.Formatter()
 
 ImportWrapper = Callable[[types.ModuleType], contextlib.AbstractContextManager[None]]
@@ -369,16 +365,8 @@ class LogForwarder(logging.Handler):
         super().__init__()
         self.writer = writer
         self.is_configured = False
-        self.has_reported_formatter = False
         self.handler_filters: list[Any] = []
         self.handler_counts: dict[str, int] = {}
-
-    def setFormatter(self, fmt: logging.Formatter | None) -> None:
-        is_ignored = fmt is not self.formatter and not self.writer.is_muted
-        if is_ignored and not self.has_reported_formatter:
-            self.has_reported_formatter = True
-            self.writer.write_line(IGNORED_FORMATTER_WARNING)
-        super().setFormatter(fmt)
 
     def is_needed_by(self, logger: logging.Logger) -> bool:
         """Return whether the caller may have handlers that a logger's records would not reach."""

@@ -33,13 +33,12 @@ class GuardedDestructor:
         return copy.copy, (self.destructor,)
 
 
-def skip_destructors(objects: Sequence[Any]) -> list[type]:
-    """Exempt these objects, but no others of their classes. Returns the classes with destructors."""
+def skip_destructors(objects: Sequence[Any]) -> None:
+    """Exempt these objects, but no others of their classes."""
     kinds = {id(kind): kind for kind in map(type, objects)}
     guarded = {key for key, kind in kinds.items() if guard_destructor(kind)}
     if guarded:
         copy_ids.update(id(it) for it in objects if id(type(it)) in guarded)
-    return [kinds[key] for key in guarded]
 
 
 def guard_destructor(kind: type) -> bool:

@@ -106,15 +106,6 @@ class WorkspaceObserver:
             if would_fork:
                 random.setstate(random_state)
 
-    def take_usage(self, value: object) -> _wire.FileUsage | None:
-        """Describe the call that has just returned `value`, or raised."""
-        argument_paths = _paths.in_arguments([value])
-        # The limit of `in_result` can end its search early in nested lists.
-        strings = sorted({*_paths.in_result(value), *argument_paths.arguments})
-        temporary = [it for it in strings if it.startswith(TEMPORARY_DIRECTORIES)]
-        existing = tuple(filter(os.path.exists, temporary))
-        return _wire.FileUsage(existing) if existing else None
-
     def has_changed_environment(self) -> bool:
         """Return whether the user's code has changed the directory or a variable."""
         try:
@@ -137,13 +128,11 @@ class ExitHandlers:
     Attributes:
         has_any: Whether there is one. It may write results.
         is_ignoring: Whether new ones are dropped.
-        dropped_in: The files whose code has registered those.
     """
 
     def __init__(self) -> None:
         self.has_any = False
         self.is_ignoring = False
-        self.dropped_in: set[str] = set()
         register: Any = atexit.register
         finalizer: Any = multiprocessing.util.Finalize
         create_finalizer = finalizer.__init__
@@ -165,10 +154,8 @@ class ExitHandlers:
         finalizer.__init__ = create_handler
 
     def _accept(self) -> bool:
-        if not (code := calling_user_code()):
+        if not calling_user_frame():
             return True
-        if self.is_ignoring:
-            self.dropped_in.add(os.path.basename(code.co_filename))
         self.has_any |= not self.is_ignoring
         return not self.is_ignoring
 
@@ -195,20 +182,20 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
 
     def __setitem__(self, name: str, value: str) -> None:
         is_new = os.environb.get(os.fsencode(name)) != os.fsencode(value)
-        if is_new and calling_user_code():
+        if is_new and calling_user_frame():
             self.changed_by_user |= {name}
         super().__setitem__(name, value)
 
     def __delitem__(self, name: str) -> None:
         super().__delitem__(name)
-        if calling_user_code():
+        if calling_user_frame():
             self.changed_by_user |= {name}
 
     def __getitem__(self, name: str) -> Any:
         try:
             return super().__getitem__(name)
         except KeyError:
-            if name not in self.withheld or not calling_user_code():
+            if name not in self.withheld or not calling_user_frame():
                 raise
         self.refuse(name)
 
@@ -307,6 +294,14 @@ class TruncationGuard:
             raise self._error
 
 
+def temporary_paths(result: object) -> tuple[str, ...]:
+    """Return the paths in a call's result that exist in a temporary directory."""
+    # The limit of `in_result` can end its search early in nested lists.
+    strings = {*_paths.in_result(result), *_paths.in_arguments([result]).arguments}
+    temporary = (it for it in sorted(strings) if it.startswith(TEMPORARY_DIRECTORIES))
+    return tuple(filter(os.path.exists, temporary))
+
+
 def has_content(path: str) -> bool:
     return os.path.exists(path) and os.path.getsize(path) > 0
 
@@ -379,12 +374,6 @@ def guard_environment() -> GuardedEnvironment:
     environment: Any = os.environ
     environment.__class__ = GuardedEnvironment
     return environment  # type: ignore[no-any-return]
-
-
-def calling_user_code() -> types.CodeType | None:
-    """Return the code of the `calling_user_frame`."""
-    frame = calling_user_frame()
-    return frame.f_code if frame else None
 
 
 def calling_user_frame() -> types.FrameType | None:

@@ -71,9 +71,7 @@ class CallProcess:
                 os.close(fd)
             run_child(child_connection, number or os.getpid(), closed_files)
         child_connection.close()
-        self.identity = _wire.WorkerIdentity(
-            uuid.uuid4().hex, self.pid, number or self.pid
-        )
+        self.token = uuid.uuid4().hex
 
     def receive(self, deadline: float) -> ChildMessage:
         """Return the next message.
@@ -150,11 +148,11 @@ class Supervisor:
                     finished += [failure] * (len(task.calls) - len(finished))
                     break
             assert self.process
-            identity = self.process.identity
+            token = self.process.token
             results = self.run_calls(task, len(finished), budget)
             budget -= sum(result.outcome.seconds for result in results)
             finished += results
-            workers.update([identity] if results else [])
+            workers.update([token] if results else [])
         outcomes = [result.outcome for result in finished]
         failures = [it for it in outcomes if it.kind not in ("returned", "suspended")]
         log = "".join(f"{it.details}\n" for it in failures).encode(errors="replace")
@@ -324,9 +322,7 @@ def timed_out(description: str, seconds: float) -> CallFinished:
 
 
 def report_for_caller(
-    task: TaskDirectory,
-    outcomes: list[_wire.CallOutcome],
-    workers: tuple[_wire.WorkerIdentity, ...],
+    task: TaskDirectory, outcomes: list[_wire.CallOutcome], workers: tuple[str, ...]
 ) -> _wire.TaskReport:
     """Leave out the outcomes that go to a parent, and those of parents that wait again."""
     if not task.scheduled:
