@@ -149,8 +149,12 @@ def worker_pid(pool: swarm.Pool) -> int:
 
 
 def test_breakpoint_says_what_to_do() -> None:
-    with swarm.Pool() as pool, pytest.raises(swarm.Error, match="PYTHONBREAKPOINT=0"):
-        pool.apply(breakpoint)
+    def debugged() -> None:
+        breakpoint()
+
+    with swarm.Executor() as pool:
+        error = pool.submit(debugged).exception()
+    assert error and "workers have no terminal" in str(error.__cause__)
 
 
 @pytest.mark.full

@@ -91,18 +91,14 @@ class MissingProgramError(Error):
         program: The program's name.
     """
 
-    def __init__(self, program: str, script_path: str | None = None) -> None:
-        super().__init__(program, script_path)
+    def __init__(self, program: str) -> None:
+        super().__init__(program)
         self.program = program
-        self._script_path = script_path
 
     def __str__(self) -> str:
         remedy = {"kind": "ship_program", "value": self.program}
         text = f"a call started `{self.program}`, which was not shipped"
-        text = with_hint(text, {"remedy": remedy})
-        if self._script_path:
-            text += f"\n{import_hint(self._script_path)}"
-        return sanitize(text)
+        return sanitize(with_hint(text, {"remedy": remedy}))
 
 
 class WorkspaceError(Error):

@@ -480,15 +480,9 @@ def pickling_error(cause: Exception, roots: Mapping[str, Any]) -> Error:
     if isinstance(cause, Error):
         return cause
     name, culprit = find_unpicklable(next(iter(roots)), None, list(roots.items()))
-    hint = "create it inside the function, or in the executor's `initializer`"
-    if str(getattr(next(iter(roots.values())), "__module__", "")).startswith("dask."):
-        hint = (
-            "tasks that share a lock or an open file, as in `to_netcdf`, must run in one "
-            'process; compute them with `scheduler="threads"`'
-        )
     return SerializationError(
         f"`{name}` cannot be sent to another machine: it is {culprit!r} ({cause})\n"
-        f"hint: {hint}"
+        "hint: create it inside the function, or in the executor's `initializer`"
     )
 
 

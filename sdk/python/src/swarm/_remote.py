@@ -26,7 +26,6 @@ from ._errors import (
     MissingProgramError,
     NodeUnavailableError,
     WorkerCrashError,
-    import_hint,
     print_message,
     with_hint,
 )
@@ -334,10 +333,6 @@ class RemoteJob:
         )
         if delivery.error:  # the user may fetch the files again
             self.receipt = None
-            if self.script_path and delivery.may_be_from_import:
-                delivery.error.args = (
-                    f"{delivery.error}\n{import_hint(self.script_path)}",
-                )
         return delivery
 
     def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:
@@ -437,7 +432,7 @@ class RemoteJob:
         if record["state"] == "cancelled":
             return self.unschedulable or CallCancelledError("the call was cancelled")
         if remedy.get("kind") == "ship_program":
-            return MissingProgramError(remedy["value"], self.script_path)
+            return MissingProgramError(remedy["value"])
         text = without_records(stderr).decode(errors="replace")
         last_lines = text.splitlines()[-ERROR_OUTPUT_LINES:]
         if remedy.get("kind") == "raise_memory":

@@ -17,7 +17,7 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from typing import Any
 
-from . import _wire, _workspace
+from . import _wire
 from ._blobs import StoredBlob
 from ._client import NodeClient
 from ._errors import (
@@ -47,11 +47,13 @@ HINTS = {
         "calls have network access only with `network=True`, and their `localhost` is "
         "not this machine"
     ),
-    re.compile(r"\bBdbQuit\b"): (
+    re.compile(r"LocalEntryNotFoundError: |OfflineModeIsEnabled: "): (
+        'send a model from your Hugging Face cache with `models=["ORG/NAME"]`'
+    ),
+    re.compile(r"/bdb\.py"): (
         "workers have no terminal; call the function directly to debug it"
     ),
 }
-UNSENT_MODEL_LINE = re.compile(f"^{_wire.UNSENT_MODEL_PREFIX}(\\S+)$", re.MULTILINE)
 
 reported_library_modules: set[str] = set()
 # Local classes that were pickled by value, because workers cannot import them.
@@ -260,14 +262,6 @@ def restore_exception(value: RemoteValue, details: str) -> BaseException:
     except Error as failure:
         error = failure
     hints = [hint for pattern, hint in HINTS.items() if pattern.search(details)]
-    hints += filter(None, [_workspace.missing_file_hint(error)])
-    if model := UNSENT_MODEL_LINE.search(details):
-        hints = [
-            f'pass `models=["{model[1]}"]` to send it from your Hugging Face cache'
-        ]
-    # The error's own message is printed last, and misleads in this case.
-    if hasattr(error, "add_note") and model:
-        error.add_note(f"hint: {hints[0]}")
     details += "".join(f"\nhint: {hint}" for hint in hints)
     error.__cause__ = RemoteError(FRAME_WITHOUT_SOURCE.sub(add_source_line, details))
     return error

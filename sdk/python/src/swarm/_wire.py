@@ -59,9 +59,6 @@ RECORD_PREFIX = b'\x1e{"swarm": '
 TRACEBACKS_RECORD = RECORD_PREFIX + b'"tracebacks"}\n'
 WRAPPED_STREAM_PREFIX = RECORD_PREFIX + b'"wrapped stream", '
 
-# Starts a line of a call's traceback that ends with the name of a Hugging Face model.
-UNSENT_MODEL_PREFIX = "the call needs the model "
-
 # Content, or the name of the blob that has it.
 Part = bytes | str
 # Identifies a call by its first run: the task's number across all generations, and the

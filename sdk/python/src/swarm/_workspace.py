@@ -63,8 +63,6 @@ class DeliveryResult:
     has_miss: bool = False
     # Whether later jobs get the missed files, so that another attempt may succeed.
     is_resolved: bool = False
-    # Whether the import of the script could have had the same problem.
-    may_be_from_import: bool = False
 
 
 @dataclass(frozen=True)
@@ -221,9 +219,9 @@ def deliver(
     try:
         with _file_offsets.following_appends(list_appends):
             problems = send("deliver")["problems"]
-    except Error as error:
+    except Error as cause:
         message = (
-            f"cannot deliver the files of a call: {error}\n"
+            f"cannot deliver the files of a call: {cause}\n"
             f'hint: fix the cause, and read `swarm.job("{job_id}")` to try again'
         )
         return DeliveryResult(WorkspaceError(message))
@@ -243,12 +241,8 @@ def deliver(
         hint = SHARED_MEMORY_HINT
     if hint:
         lines.append(f"hint: {hint}")
-    return DeliveryResult(
-        WorkspaceError("\n".join(lines)),
-        has_miss,
-        is_resolved="resolved" in kinds,
-        may_be_from_import=has_miss or "violation" in kinds,
-    )
+    error = WorkspaceError("\n".join(lines))
+    return DeliveryResult(error, has_miss, is_resolved="resolved" in kinds)
 
 
 def is_cache_conflict(problem: Mapping[str, Any]) -> bool:
@@ -273,15 +267,6 @@ def lost_file_error(outcome: _wire.CallOutcome) -> WorkspaceError | None:
                 "pass as an argument"
             )
     return None
-
-
-def missing_file_hint(error: BaseException) -> str | None:
-    """Return the remedy if a call did not find a file that this machine has."""
-    path = error.filename if isinstance(error, FileNotFoundError) else None
-    if not (isinstance(path, (str, os.PathLike)) and os.path.exists(path)):
-        return None
-    remedy = describe_remedy({"kind": "include", "value": os.fspath(path)})
-    return f"the file was not sent; {remedy}"
 
 
 def working_directory() -> str:

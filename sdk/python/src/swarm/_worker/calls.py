@@ -38,7 +38,7 @@ from .files import (
     open_result_files,
     temporary_paths,
 )
-from .identity import become_worker, refuse_breakpoint
+from .identity import become_worker
 from .import_effects import (
     OpenFile,
     WriteGuard,
@@ -59,9 +59,6 @@ ABBREVIATED_TYPES = (str, float, bool, list, tuple, type(None))
 FORMATTED_ARGUMENTS_MAX = 8
 FORMATTED_ITEMS_MAX = 100
 FORMATTED_NUMBER_BYTES_MAX = 100
-
-# What `huggingface_hub` raises if a file is neither cached nor downloadable.
-DOWNLOAD_ERRORS = ("LocalEntryNotFoundError", "OfflineModeIsEnabled")
 
 
 class RunRequest(NamedTuple):
@@ -173,8 +170,6 @@ class CallRunner:
         self, connection: Connection, worker_number: int, closed_files: Set[str]
     ) -> None:
         become_worker(worker_number)
-        if os.environ.get("PYTHONBREAKPOINT") != "0":
-            sys.breakpointhook = refuse_breakpoint
         self.connection = connection
         self.context = InheritedContext(self.importing_module)
         self.forked_modules: Set[str] = set()
@@ -507,22 +502,4 @@ def format_traceback(error: BaseException) -> str:
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename.startswith(WORKER_DIRECTORY):
         frames = frames.tb_next
-    text = "".join(traceback.format_exception(type(error), error, frames))
-    if model := find_unsent_model(error):
-        text += f"{_wire.UNSENT_MODEL_PREFIX}{model}\n"
-    return text
-
-
-def find_unsent_model(error: BaseException) -> str | None:
-    """Return the model that a Hugging Face library has tried to download, if that was the cause."""
-    causes: list[BaseException] = [error]
-    while (
-        cause := causes[-1].__cause__ or causes[-1].__context__
-    ) and cause not in causes:
-        causes.append(cause)
-    for cause in causes:
-        if type(cause).__name__ in DOWNLOAD_ERRORS:
-            for frame, _ in traceback.walk_tb(cause.__traceback__):
-                if isinstance(model := frame.f_locals.get("repo_id"), str):
-                    return model
-    return None
+    return "".join(traceback.format_exception(type(error), error, frames))

@@ -6,9 +6,7 @@ import itertools
 import multiprocessing
 import multiprocessing.process
 import os
-from typing import Any, NoReturn
-
-from .._errors import Error
+from typing import Any
 
 
 def become_worker(number: int) -> None:
@@ -24,11 +22,3 @@ def become_worker(number: int) -> None:
     internals._current_process = worker
     worker._parent_pid = os.getppid()
     internals._process_counter = itertools.count(1)
-
-
-def refuse_breakpoint(*_: object, **__: object) -> NoReturn:
-    """Replace `sys.breakpointhook`."""
-    raise Error(
-        "a call reached `breakpoint()`, but workers have no terminal\n"
-        "hint: call the function directly to debug it, or set `PYTHONBREAKPOINT=0`"
-    )
