@@ -60,16 +60,11 @@ def test_calls_that_have_not_started_can_be_cancelled() -> None:
     assert isinstance(futures[0].exception(), swarm.CallCancelledError)
 
 
-def test_exception_that_leaves_the_block_cancels_the_rest(
-    capfd: pytest.CaptureFixture[str],
-) -> None:
+def test_calls_finish_although_an_exception_leaves_the_block() -> None:
     with pytest.raises(KeyError), swarm.Executor(max_workers=1) as pool:
-        futures = [pool.submit(time.sleep, 0.2) for _ in range(1000)]
+        futures = [pool.submit(abs, -number) for number in range(5)]
         raise KeyError
-    assert all(future.done() for future in futures)
-    assert futures[-1].cancelled()
-    count = sum(future.cancelled() for future in futures)
-    assert f"{count} of its calls did not run" in capfd.readouterr().err
+    assert [future.result(timeout=0) for future in futures] == list(range(5))
 
 
 @pytest.mark.full

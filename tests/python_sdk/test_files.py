@@ -15,7 +15,7 @@ import pytest
 
 import swarm
 from swarm import _node, _workspace
-from tests.python_sdk.support import SECOND_WORKER, run_script, script_result
+from tests.python_sdk.support import SECOND_WORKER, run_script
 
 pytestmark = SECOND_WORKER
 
@@ -405,21 +405,3 @@ def test_move_to_shared_memory_is_refused(tmp_path: Path, directory: str) -> Non
     """
     assert "not delivered" in run_script(script, tmp_path).stdout
     assert (tmp_path / "a.txt").exists()
-
-
-@pytest.mark.full
-def test_needs_of_a_lambda_are_not_those_of_another(tmp_path: Path) -> None:
-    (tmp_path / ".token").write_text("private")
-
-    def has_file(method: str) -> Any:
-        # The calls of a dynamic job are not repeated after a miss.
-        script = f"""
-            read = lambda _: open(".TOKEN".lower()).{method}()
-            try:
-                result = bool(list(swarm.map(read, [1], dynamic=True)))
-            except swarm.WorkspaceError:
-                result = False
-        """
-        return script_result(script, tmp_path)
-
-    assert list(map(has_file, ["read", "read", "readline"])) == [False, True, False]

@@ -570,25 +570,14 @@ def test_filter_of_the_main_block_can_redact_arguments(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_calls_do_not_print_into_the_callers_memory(
-    tmp_path: Path, method: str
-) -> None:
-    script = f"""
-        import contextlib, io, multiprocessing
-        def say(text): print(text, flush=True)
-        if __name__ == "__main__":
-            multiprocessing.set_start_method("{method}")
-            with POOL(1) as early, contextlib.redirect_stdout(io.StringIO()) as buffer:
-                with POOL(1) as late:
-                    early.apply(say, ["early"]), late.apply(say, ["late"])
-            print([buffer.getvalue()])
+def test_calls_do_not_print_into_the_callers_memory(tmp_path: Path) -> None:
+    script = """
+        import contextlib, io
+        with contextlib.redirect_stdout(io.StringIO()) as buffer:
+            list(swarm.map(print, ["call"]))
+        print([buffer.getvalue()])
     """
-    local, remote = (
-        run_script(script.replace("POOL", f"{module}.Pool"), tmp_path).stdout
-        for module in ("multiprocessing", "swarm")
-    )
-    assert remote == local
+    assert run_script(script, tmp_path).stdout == "call\n['']\n"
 
 
 @pytest.mark.full

@@ -79,7 +79,6 @@ class CapturedCall:
         inherited: The working directory and variables with which it runs.
         argument_paths: Its arguments that may name files.
         reuse_key: The digests of its function and its arguments, if it may be reused.
-        anonymous_code: What it does, if it is a lambda or no script tells it from others.
     """
 
     name: str
@@ -90,7 +89,6 @@ class CapturedCall:
     inherited: InheritedState
     argument_paths: _paths.CallPaths = _paths.NO_PATHS
     reuse_key: tuple[str, str] | None = None
-    anonymous_code: Hashable = None
 
     @property
     def parts(self) -> list[Pickled]:
@@ -242,8 +240,6 @@ class CapturePass:
             positional = {f"args[{index}]": value for index, value in enumerate(args)}
             error = pickling_error(cause, {name: function, **positional, **kwargs})
             raise error from None
-        if name == "<lambda>" or not hasattr(sys.modules["__main__"], "__file__"):
-            call.anonymous_code = describe_code(function)
         call.argument_paths = _paths.in_arguments([*args, *kwargs.values()])
         return call
 
@@ -452,14 +448,3 @@ def describe_filters(filters: tuple[Any, ...]) -> tuple[_wire.WarningFilter, ...
             names = (category.__module__, category.__qualname__)
             described.append(_wire.WarningFilter(action, message, *names, module, line))
     return tuple(described)
-
-
-def describe_code(function: Any) -> Hashable:
-    """Return a function's instructions, names and strings, looking through wrappers."""
-    for attribute in ("func", "function"):
-        function = getattr(function, attribute, function)
-    code = getattr(function, "__code__", None)
-    if not isinstance(code, types.CodeType):
-        return None
-    strings = tuple(it for it in code.co_consts if type(it) is str)
-    return code.co_code, code.co_names, strings

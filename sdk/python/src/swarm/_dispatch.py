@@ -87,8 +87,6 @@ class Dispatcher:
         # Counts the calls of `cancel`, so that calls which return afterwards are dropped.
         self._cancellations = 0
         self._accepts_returns = True
-        # The calls that were dropped although nobody had cancelled their futures.
-        self.cancelled_count = 0
 
     def add(self, queued: QueuedCall) -> None:
         """Queue a call. It waits until the futures among its arguments are done."""
@@ -125,7 +123,6 @@ class Dispatcher:
             self._blocked.clear()
             self._ready.clear()
             self._accepts_returns &= not is_final
-            self.cancelled_count += count_wanted(waiting)
         cancel_all(waiting)
         self._wake()
 
@@ -329,8 +326,6 @@ class Dispatcher:
             is_accepted = self._accepts_returns and cancellations == self._cancellations
             if is_accepted:
                 self._ready.extendleft(reversed(unfinished))
-            else:
-                self.cancelled_count += count_wanted(unfinished)
         self._wake()
         for queued, call in finished:
             queued.future._resolve(call.result)
@@ -358,10 +353,6 @@ class Dispatcher:
         for queued in calls:
             if queued.future.set_running_or_notify_cancel():
                 queued.future._resolve(error)
-
-
-def count_wanted(calls: Iterable[QueuedCall]) -> int:
-    return sum(not it.future.cancelled() for it in calls)
 
 
 def cancel_all(calls: Iterable[QueuedCall]) -> None:

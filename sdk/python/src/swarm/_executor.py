@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 from . import _node, _settings
 from ._capture import CallCapturer, CapturedCall, CapturePass
 from ._dispatch import BATCH_SECONDS_MAX, Dispatcher, QueuedCall, dependency_error
-from ._errors import SerializationError, print_message
+from ._errors import SerializationError
 from ._future import Future
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._own_modules import is_global
@@ -38,8 +38,8 @@ class Executor(futures.Executor):
     """A `concurrent.futures.Executor` that runs calls on all machines of the swarm.
 
     It replaces a `concurrent.futures.ProcessPoolExecutor`. Calls wait in this process,
-    where they can be cancelled, until the swarm has room for them. An exception that leaves
-    the ``with`` block cancels those with a warning, and Ctrl-C also kills the running ones.
+    where they can be cancelled, until the swarm has room for them. Ctrl-C cancels those, and
+    kills the running ones.
 
     The keyword arguments from ``timeout`` on are those of `swarm.map`, and apply to each call.
 
@@ -180,17 +180,8 @@ class Executor(futures.Executor):
     ) -> None:
         if isinstance(exc_val, KeyboardInterrupt):
             self.cancel()
-            return
-        # `sys.exit` and a closed generator leave the block without a failure.
-        has_failed = isinstance(exc_val, Exception)
-        earlier_count = self._dispatcher.cancelled_count
-        self.shutdown(cancel_futures=has_failed)
-        if has_failed and (count := self._dispatcher.cancelled_count - earlier_count):
-            print_message(
-                f"warning: an exception has left the `with` block, so {count} of its calls "
-                "did not run; a local executor would run them\n"
-                "hint: to let them run, catch the exception inside the block"
-            )
+        else:
+            self.shutdown()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)``.

@@ -14,7 +14,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, TextIO
 
 from . import _node, _progress, _wire
@@ -90,13 +90,11 @@ class TaskOutput:
         index: int,
         *,
         inherits_streams: bool = True,
-        discarded_streams: Collection[str] = (),
     ) -> None:
         self._client = client
         self._job_id = job_id
         self._index = index
         self._inherits_streams = inherits_streams
-        self._discarded_streams = discarded_streams
         self._lock = threading.RLock()
         self._is_followed = False
         self._is_closed = False
@@ -186,9 +184,7 @@ class TaskOutput:
 
     def _begin_attempt(self, node: str | None) -> None:
         self._node = node
-        reader = self._reader = StandardErrorReader(
-            self._inherits_streams, self._discarded_streams
-        )
+        reader = self._reader = StandardErrorReader(self._inherits_streams)
         self._stdout = LineStream(lambda content: reader.write("stdout", content))
         self._stderr = LineStream(reader.read)
 
@@ -196,10 +192,7 @@ class TaskOutput:
 class StandardErrorReader:
     """Separates the text in a task's standard error from its warnings and log records."""
 
-    def __init__(
-        self, inherits_streams: bool = True, discarded_streams: Collection[str] = ()
-    ) -> None:
-        self._discarded_streams = discarded_streams
+    def __init__(self, inherits_streams: bool = True) -> None:
         self._inherits_streams = inherits_streams
         self._has_reached_tracebacks = False
         self._stream_records: set[bytes] = set()
@@ -212,12 +205,10 @@ class StandardErrorReader:
 
     def write(self, name: str, content: bytes) -> None:
         """Write to `stdout` or `stderr`, bypassing a wrapper that the worker has too, or would lack."""
-        if name in self._discarded_streams:
-            return
         records = self._stream_records
         is_wrapped = bool(records) and _wire.wrapped_stream_record(name) in records
         stream = getattr(sys, name)
-        is_private = is_in_memory(stream) or (
+        is_private = type(stream) is io.StringIO or (
             is_opened_file(stream) and not self._inherits_streams
         )
         if not is_wrapped and not is_private:
@@ -242,16 +233,6 @@ class StandardErrorReader:
                 self.note_wrapped_streams(part)
             elif part:
                 self.write("stderr", part)
-
-
-def streams_in_memory() -> tuple[str, ...]:
-    """Return the names of the streams whose output would stay in a forked worker's memory."""
-    return tuple(it for it in ("stdout", "stderr") if is_in_memory(getattr(sys, it)))
-
-
-def is_in_memory(stream: object) -> bool:
-    # A subclass may pass its text on.
-    return type(stream) is io.StringIO
 
 
 def is_opened_file(stream: object) -> bool:

@@ -142,7 +142,6 @@ class RemoteJob:
         script_path: The script that its workers import, if that is known.
         workers: Learns which workers have run its tasks.
         would_fork: Whether a local pool would fork its workers.
-        discarded_streams: Those of `stdout` and `stderr` that would then reach nobody.
         systems: As in `_environment.Environment`.
     """
 
@@ -162,7 +161,6 @@ class RemoteJob:
     script_path: str | None = None
     workers: WorkerPool | None = None
     would_fork: bool = True
-    discarded_streams: tuple[str, ...] = ()
     systems: frozenset[str] | None = None
 
     def __post_init__(self) -> None:
@@ -370,13 +368,7 @@ class RemoteJob:
                     self._cancel_if_unschedulable()
 
     def _new_output(self, index: int) -> TaskOutput:
-        return TaskOutput(
-            self.client,
-            self.id,
-            index,
-            inherits_streams=self.would_fork,
-            discarded_streams=self.discarded_streams,
-        )
+        return TaskOutput(self.client, self.id, index, inherits_streams=self.would_fork)
 
     def _follow_long_tasks(
         self, remaining: set[int], running_before: set[int]

@@ -39,7 +39,6 @@ from ._errors import Error, SerializationError, print_message
 from ._future import Future
 from ._node import Connection
 from ._options import JobOptions, as_strings, option_of_key
-from ._output import streams_in_memory
 from ._pickle import Pickled
 from ._remote import RemoteJob
 from ._worker_pool import POOL_LABEL, WorkerPool, worker_numbers
@@ -113,7 +112,6 @@ class JobSubmitter:
         is_single = self.options.max_workers == 1 and not self.calls_per_process_max
         self.workers = WorkerPool(is_single=is_single and self.has_own_workers)
         self._script = self.options.main_script()
-        self._streams_in_memory = streams_in_memory()
         self._startup: tuple[Hashable, Pickled] | None = None
         self._models: set[str] = set(as_strings(self.options.models))
         if self._script:
@@ -205,7 +203,6 @@ class JobSubmitter:
         job.systems = environment.systems
         job.later_modules = self.modules
         job.would_fork = self.would_fork
-        job.discarded_streams = self._streams_in_memory if self.would_fork else ()
         job.is_attached = self.is_attached
         job.script_path = self._script.wire.path if self._script else None
         # Reused results are from the workers of other processes.
@@ -547,7 +544,7 @@ def function_id(call: CapturedCall) -> str:
     """Return what tells a call's function from those of the same name in other programs."""
     script = getattr(sys.modules["__main__"], "__file__", None)
     location = os.path.abspath(script) if isinstance(script, str) else None
-    identity = ascii((location, call.name, call.anonymous_code)).encode()
+    identity = ascii((location, call.name)).encode()
     return hashlib.blake2b(identity, digest_size=8).hexdigest()
 
 
