@@ -44,6 +44,7 @@ from ._workspace import InheritedState
 sysconfig.get_config_vars()
 
 K = TypeVar("K")
+P = TypeVar("P", bound=DependencyPickler)
 # The function, the positional arguments, and the items of the keyword arguments.
 CallBody = tuple[Any, tuple[Any, ...], tuple[tuple[str, Any], ...]]
 
@@ -119,8 +120,7 @@ class CallCapturer:
         shares_caches: Whether a function with `functools.cache` keeps its state on a
             worker for the calls of other capturers.
         would_fork: Whether a local pool would fork its workers.
-        inherits_reporting: Whether calls get this process's warning filters and log levels.
-        sends_modules: Whether they get the variables of the user's modules.
+        inherits_state: Whether calls get warning filters, log levels and the variables of modules.
 
     Attributes:
         unsent_values: The variables that cannot be pickled.
@@ -137,8 +137,7 @@ class CallCapturer:
         *,
         shares_caches: bool = False,
         would_fork: bool = False,
-        inherits_reporting: bool = True,
-        sends_modules: bool = True,
+        inherits_state: bool = True,
     ) -> None:
         self.pool = pool
         self.script = script
@@ -147,8 +146,7 @@ class CallCapturer:
         self.shares_caches = shares_caches
         self.generation = 0
         self.expects_large_arguments = False
-        self.inherits_reporting = inherits_reporting
-        self.sends_modules = sends_modules
+        self.inherits_state = inherits_state
         self.converts_arrays = True
         self._context = spawned_context()
         self._would_fork = would_fork
@@ -160,7 +158,7 @@ class CallCapturer:
 
     def start_pass(self) -> CapturePass:
         """Start capturing calls during which their functions do not change."""
-        context = forked_context() if self.inherits_reporting else spawned_context()
+        context = forked_context() if self.inherits_state else spawned_context()
         # Keeping the old object lets a task's pickle have one copy for all of its calls.
         if context != self._context:
             self._context = context
@@ -168,13 +166,13 @@ class CallCapturer:
 
     def new_variables(self) -> UsedVariables | None:
         """Return a collector for the variables of one pickle, if workers get any."""
-        if not (self.script or self.sends_modules):
+        if not (self.script or self.inherits_state):
             return None
         return UsedVariables(
             self.script,
             self.unsent_values,
             would_fork=self._would_fork,
-            sends_modules=self.sends_modules,
+            sends_modules=self.inherits_state,
         )
 
 
@@ -222,20 +220,10 @@ class CapturePass:
             if any(one.shares_objects(other) for one, other in pairs):
                 picklers = [self._pickle(body, is_self_contained=True)]
                 # The variables of a script or module are never part of the body.
-                definitions = call.definitions
-                if not (
-                    self._capturer.script
-                    or (definitions and definitions.module_variables)
-                ):
-                    definitions = None
-                call = CapturedCall(
-                    name,
-                    picklers[0].output,
-                    definitions,
-                    {},
-                    self._context,
-                    self._capturer.inherited,
-                )
+                has_variables = call.definitions and call.definitions.module_variables
+                if not (self._capturer.script or has_variables):
+                    call.definitions = None
+                call.body, call.arguments = picklers[0].output, {}
         except Exception as cause:
             positional = {f"args[{index}]": value for index, value in enumerate(args)}
             error = pickling_error(cause, {name: function, **positional, **kwargs})
@@ -291,7 +279,7 @@ class CapturePass:
     ) -> DependencyPickler:
         """Pickle functions and classes with their variables, and with `keys`."""
         while True:
-            pickler = self._new_pickler(is_self_contained=True)
+            pickler = self._new_pickler(DependencyPickler, None, is_self_contained=True)
             if not (variables := pickler.variables):
                 pickler.serialize((definitions, []))
                 return pickler
@@ -335,15 +323,7 @@ class CapturePass:
                 arguments[id(value)] = pickler
                 remember(self._arguments, id(value), pickler)
         self._capturer.expects_large_arguments = bool(arguments)
-        pool = self._capturer.pool
-        variables = self._capturer.new_variables()
-        main = BodyPickler(
-            pool,
-            self._stable_arrays,
-            function=function,
-            variables=variables,
-            converts_arrays=self._capturer.converts_arrays,
-        )
+        main = self._new_pickler(BodyPickler, function, is_self_contained=False)
         main.separate_ids = arguments.keys()
         main.serialize(body)
         return main, arguments
@@ -351,14 +331,16 @@ class CapturePass:
     def _pickle(
         self, value: Any, function: object = None, *, is_self_contained: bool = False
     ) -> DependencyPickler:
-        pickler = self._new_pickler(function, is_self_contained=is_self_contained)
+        pickler = self._new_pickler(
+            DependencyPickler, function, is_self_contained=is_self_contained
+        )
         pickler.serialize(value)
         return pickler
 
     def _new_pickler(
-        self, function: object = None, *, is_self_contained: bool
-    ) -> DependencyPickler:
-        return DependencyPickler(
+        self, kind: type[P], function: object, *, is_self_contained: bool
+    ) -> P:
+        return kind(
             self._capturer.pool,
             self._stable_arrays,
             function=function,

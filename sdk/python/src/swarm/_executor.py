@@ -11,7 +11,7 @@ import multiprocessing.context
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from types import BuiltinFunctionType, FunctionType, TracebackType
 from typing import Any, Generic, TypeVar
@@ -24,7 +24,7 @@ from ._future import Future
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._own_modules import is_global
 from ._submit import JobSubmitter
-from ._wire import WholeChunkCall, function_name
+from ._wire import ChunkCall, function_name
 
 T = TypeVar("T")
 
@@ -136,8 +136,7 @@ class Executor(futures.Executor):
             connection.pool,
             options.main_script(),
             would_fork=would_fork,
-            inherits_reporting=would_fork,
-            sends_modules=would_fork,
+            inherits_state=would_fork,
         )
         submitter = JobSubmitter(
             connection,
@@ -151,10 +150,7 @@ class Executor(futures.Executor):
         if initializer is not None:
             # Its own capturer leaves the directory and variables to be read at the first call.
             initializer_pass = CallCapturer(
-                connection.pool,
-                self._capturer.script,
-                inherits_reporting=would_fork,
-                sends_modules=would_fork,
+                connection.pool, self._capturer.script, inherits_state=would_fork
             ).start_pass()
             submitter.initializer = initializer_pass.capture(initializer, initargs, {})
             if (error := dependency_error(submitter.initializer)) is not None:
@@ -245,15 +241,14 @@ class Executor(futures.Executor):
             raise ValueError("buffersize must be None or > 0")
         deadline = None if timeout is None else time.monotonic() + timeout
         self._check_usable()
-        if chunksize > 1 and not isinstance(fn, STATELESS_CALLABLES):
-            chunks = split_into_chunks(iterables, chunksize)
-            call = WholeChunkCall(fn, unpacks=True)
-            return flatten(
-                self.map(call, chunks, timeout=timeout, buffersize=buffersize)
-            )
-        feeder = MapFeeder(self, fn, iterables)
+        is_chunked = chunksize > 1 and not isinstance(fn, STATELESS_CALLABLES)
+        function = ChunkCall(fn, unpacks=True) if is_chunked else fn
+        feeder = MapFeeder[Any](self, function, iterables)
+        if is_chunked:
+            feeder.arguments = split_into_chunks(feeder.arguments, chunksize)
         feeder.feed(buffersize)
-        return feeder.results(deadline)
+        results = feeder.results(deadline)
+        return flatten(results) if is_chunked else results
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls.
@@ -375,13 +370,8 @@ class MapFeeder(Generic[T]):
                 future.cancel()
 
 
-def split_into_chunks(
-    iterables: Sequence[Iterable[Any]], size: int
-) -> Iterable[tuple[Any, ...]]:
-    """Group the arguments of consecutive calls. The result has a length if the input has."""
-    arguments = zip(*iterables, strict=False)
-    chunks = iter(lambda: tuple(itertools.islice(arguments, size)), ())
-    return list(chunks) if any(isinstance(it, Sized) for it in iterables) else chunks
+def split_into_chunks(items: Iterator[T], size: int) -> Iterator[tuple[T, ...]]:
+    return iter(lambda: tuple(itertools.islice(items, size)), ())
 
 
 def flatten(chunks: Iterator[list[T]]) -> Iterator[T]:

@@ -115,9 +115,8 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         # It also reuses them from one loop to the next.
         submitter = self.executor._dispatcher.submitter
         submitter.has_own_workers = False
-        self.executor._capturer.sends_modules = False
         submitter.would_fork = False
-        self.executor._capturer.inherits_reporting = False
+        self.executor._capturer.inherits_state = False
         # It pickles with the highest protocol.
         submitter.converts_arrays = self.executor._capturer.converts_arrays = False
 

@@ -17,17 +17,6 @@ from ._log_fields import decode_field, encode_field
 from ._wire import builtin_base
 
 CHAIN_LENGTH_MAX = 8
-# Tracebacks print these instead of the message.
-SYNTAX_ERROR_ATTRIBUTES = (
-    "end_lineno",
-    "end_offset",
-    "filename",
-    "lineno",
-    "msg",
-    "offset",
-    "text",
-)
-OS_ERROR_ATTRIBUTES = ("errno", "filename", "filename2", "strerror")
 # A longer one, such as the whole document of a `JSONDecodeError`, is left unset.
 ATTRIBUTE_LENGTH_MAX = 4096
 SOURCE_SUFFIXES = (".pxd", ".pxi", ".py", ".pyx")
@@ -44,15 +33,12 @@ def describe_exception(
     with contextlib.suppress(Exception):
         message = str(error)
     context = None if error.__suppress_context__ else error.__context__
-    is_group = builtin_base(type(error)).__name__.endswith("ExceptionGroup")
+    base = builtin_base(type(error))
+    is_group = base.__name__.endswith("ExceptionGroup")
     members = getattr(error, "exceptions", ()) if is_group else ()
-    names = [
-        "__notes__",
-        "args",
-        *(SYNTAX_ERROR_ATTRIBUTES if isinstance(error, SyntaxError) else ()),
-        *(OS_ERROR_ATTRIBUTES if isinstance(error, OSError) else ()),
-        *filter(is_public_name, vars(error)),
-    ]
+    # Built-in classes keep attributes such as `errno` and `lineno` outside of `vars`.
+    built_in = [it for it in dir(base) if not callable(getattr(base, it))]
+    names = ["__notes__", *filter(is_public_name, [*built_in, *vars(error)])]
     attributes = {}
     for name in names:
         # It may be unset, or have no `repr`.
@@ -63,7 +49,7 @@ def describe_exception(
     return {
         "module": type(error).__module__.replace("__mp_main__", "__main__"),
         "name": type(error).__qualname__,
-        "base": builtin_base(type(error)).__name__,
+        "base": base.__name__,
         "message": message,
         "frames": [
             (frame.f_code.co_filename, frame.f_code.co_name, line or 0)

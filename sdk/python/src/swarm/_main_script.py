@@ -161,6 +161,14 @@ def instructions_of(code: types.CodeType) -> list[dis.Instruction]:
     return [it for it in instructions if it.opname not in IGNORED_OPERATIONS]
 
 
+def imports_in(instructions: Sequence[dis.Instruction]) -> Iterator[str]:
+    """Yield the imported modules, with a dot for each level of a relative import."""
+    # An import is preceded by its level, and then by the names that it imports.
+    for level, instruction in zip(instructions, instructions[2:], strict=False):
+        if instruction.opname == "IMPORT_NAME":
+            yield "." * level.argval + instruction.argval
+
+
 def guarded_offsets(instructions: Sequence[dis.Instruction]) -> Iterator[range]:
     """Yield the blocks that run only if `__name__` is ``"__main__"``."""
     for start in range(len(instructions) - 3):
@@ -231,12 +239,7 @@ def needs_of_function(code: types.CodeType) -> CodeNeeds:
 
 
 def needs_of(instructions: Sequence[dis.Instruction]) -> CodeNeeds:
-    # An import is preceded by its level, and then by the names that it imports.
-    modules = frozenset(
-        instruction.argval.partition(".")[0]
-        for level, instruction in zip(instructions, instructions[2:], strict=False)
-        if instruction.opname == "IMPORT_NAME" and level.argval == 0
-    )
+    modules = frozenset(it.partition(".")[0] for it in imports_in(instructions)) - {""}
     constants = [it.argval for it in instructions if it.opcode in dis.hasconst]
     constants += [it for group in constants if type(group) is tuple for it in group]
     strings = frozenset(it for it in constants if type(it) is str)

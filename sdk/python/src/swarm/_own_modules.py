@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from ._installation import SITE_ENTRY
-from ._main_script import instructions_of, nested_code
+from ._main_script import imports_in, instructions_of, nested_code
 from ._packages import STANDARD_DIRECTORIES
 from ._paths import installation_directories
 
@@ -62,12 +62,7 @@ def names_in(code: types.CodeType) -> CodeNames:
         for name in (it.argval if type(it.argval) is tuple else [it.argval])
         if type(name) is str
     }
-    # An import is preceded by its level, and then by the names that it imports.
-    imports = {
-        "." * level.argval + it.argval
-        for level, it in zip(instructions, instructions[2:], strict=False)
-        if it.opname == "IMPORT_NAME"
-    }
+    imports = set(imports_in(instructions))
     if "import_module" in variables | attributes:
         imports |= strings
     return CodeNames(

@@ -42,6 +42,7 @@ from ._machine_local import (
     keep_with_worker,
     reject_machine_local,
 )
+from ._main_script import imports_in, instructions_of, nested_code
 from ._own_modules import is_global, own_module_of
 from ._results import classes_sent_by_value
 from ._variables import (
@@ -433,7 +434,7 @@ def has_identity(value: Any) -> bool:
 def required_modules(value: Any) -> set[str]:
     """Return the top-level modules that are needed to unpickle and call an object."""
     if isinstance(value, types.CodeType):
-        names: list[Any] = [name for name, level in imports(value) if level == 0]
+        names: list[Any] = [*imports(value)]
     elif isinstance(value, types.ModuleType):
         names = [value.__name__]
     else:
@@ -442,35 +443,22 @@ def required_modules(value: Any) -> set[str]:
             names.append(getattr(value, "__module__", None))
         if isinstance(value, types.FunctionType):
             # A library's function may import a package that the library does not declare.
-            absolute = (name for name, level in imports(value.__code__) if level == 0)
-            names += filter(sys.modules.__contains__, absolute)
-    return {name.partition(".")[0] for name in names if isinstance(name, str)}
+            names += filter(sys.modules.__contains__, imports(value.__code__))
+    return {name.partition(".")[0] for name in names if isinstance(name, str)} - {""}
 
 
 @functools.lru_cache(maxsize=1024)
 def has_relative_imports(code: types.CodeType) -> bool:
-    nested = (it for it in code.co_consts if isinstance(it, types.CodeType))
-    levels = (level for _, level in imports(code))
-    return any(levels) or any(map(has_relative_imports, nested))
+    blocks = map(imports, (code, *nested_code(code)))
+    return any(name.startswith(".") for names in blocks for name in names)
 
 
 @functools.lru_cache(maxsize=1024)
-def imports(code: types.CodeType) -> list[tuple[str, int]]:
-    """Return the module name and the level of each import, without those of nested code."""
+def imports(code: types.CodeType) -> list[str]:
+    """Return the `imports_in` some code, without those of nested code."""
     # Disassembling every code object would take seconds.
-    if IMPORT_OPCODE not in code.co_code[::2]:
-        return []
-    instructions = [
-        instruction
-        for instruction in dis.get_instructions(code)
-        if instruction.opname != "EXTENDED_ARG"
-    ]
-    # An import is preceded by its level, and then by the names that it imports.
-    return [
-        (instruction.argval, level.argval)
-        for level, instruction in zip(instructions, instructions[2:], strict=False)
-        if instruction.opcode == IMPORT_OPCODE
-    ]
+    has_imports = IMPORT_OPCODE in code.co_code[::2]
+    return list(imports_in(instructions_of(code))) if has_imports else []
 
 
 def pickling_error(cause: Exception, roots: Mapping[str, Any]) -> Error:

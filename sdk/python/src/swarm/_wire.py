@@ -402,13 +402,6 @@ class ChunkCall(FunctionWrapper):
         return list(apply(self.function, items))
 
 
-class WholeChunkCall(ChunkCall):
-    """A `ChunkCall` that takes its chunk as one argument."""
-
-    def __call__(self, chunk: Any) -> list[Any]:
-        return super().__call__(*chunk)
-
-
 class PayloadUnpickler(pickle.Unpickler):
     """An unpickler whose subclasses can intercept how cloudpickle restores a class.
 

@@ -204,7 +204,7 @@ class CallRunner:
 
     def adopt_settings(self, task: TaskDirectory) -> None:
         settings = task.settings
-        self.context.set_module_files(settings.module_files)
+        self.context.finder.module_files = settings.module_files
         self.workspace.apply(settings.workspace)
         if settings.startup != self.startup_payload:
             self.startup_payload = settings.startup

@@ -172,9 +172,6 @@ class InheritedContext:
             events += (_wire.MissedLibraryImports(modules),)
         return events
 
-    def set_module_files(self, module_files: dict[str, str]) -> None:
-        self.finder.module_files = module_files
-
     def record_warning(
         self,
         message: Warning | str,
