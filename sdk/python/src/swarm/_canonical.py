@@ -16,6 +16,8 @@ from typing import Any
 import cloudpickle
 from cloudpickle import cloudpickle as cloudpickle_internals
 
+from ._library_objects import DEFAULT_GENERATORS, reduce_by_name
+
 CACHED_FUNCTION = type(functools.cache(abs))
 # The attributes of a code object that affect what it does.
 CODE_ATTRIBUTES = [
@@ -90,8 +92,8 @@ class CanonicalPickler(cloudpickle.Pickler):
             return functools.cache, (value.__wrapped__,)
         if is_special_module(value):
             return types.ModuleType, (value.__name__,)
-        if is_default_generator(value):
-            return type(value), ()  # a worker uses its own
+        if named := reduce_by_name(value, DEFAULT_GENERATORS):
+            return named
         reduced = super().reducer_override(value)
         if isinstance(value, type) and value in ids_by_class:
             self.classes.append(value)
@@ -113,12 +115,3 @@ def is_sortable(value: Any) -> bool:
     if type(value) is tuple:
         return all(map(is_sortable, value))
     return type(value) in SORTABLE_TYPES
-
-
-def is_default_generator(value: Any) -> bool:
-    """Return whether an object is the generator behind the functions of `random`."""
-    holders = [("random", "_inst"), ("numpy.random.mtrand", "_rand")]
-    return any(
-        module in sys.modules and value is getattr(sys.modules[module], name, None)
-        for module, name in holders
-    )

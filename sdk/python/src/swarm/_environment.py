@@ -376,6 +376,10 @@ def own_layers(selection: Selection) -> Iterator[Layer]:
             # This makes the helper leave out the files that may hold credentials.
             if location := selection.own_locations.get(name):
                 layer["source_root"] = os.path.join(os.getcwd(), location)
+            elif (root := selection.metadata_sites.get(name)) and not is_installed_site(
+                root
+            ):
+                layer["source_root"] = root
             yield layer
 
 

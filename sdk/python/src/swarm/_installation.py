@@ -39,18 +39,6 @@ SITE_DIRECTORY_SUFFIXES = ("/site-packages", "/dist-packages")
 # A site directory, and the name of one of its entries.
 SITE_ENTRY = re.compile(r"(.*?/(?:site|dist)-packages)/([^/]+)")
 METADATA_DIRECTORY = re.compile(r"([^-]+)(-.*)?\.(dist|egg)-info$")
-STANDARD_METADATA_NAMES = (
-    "INSTALLER",
-    "METADATA",
-    "PKG-INFO",
-    "RECORD",
-    "SOURCES.txt",
-    "WHEEL",
-    "direct_url.json",
-    "entry_points.txt",
-    "requires.txt",
-    "top_level.txt",
-)
 NATIVE_FILE = re.compile(r"\.(so(\.\d+)*|dylib)$")
 TEST_FILE = re.compile(r"/tests?/(.*/)?test_[^/]*$")
 HIDDEN_DIRECTORY = re.compile(r"\..*|__pycache__")
@@ -150,15 +138,6 @@ class Installation:
         for entry in filter(lambda it: is_metadata_of(name, it), os.listdir(site)):
             files |= tree_files(os.path.join(site, entry))
         return files
-
-    def editable_metadata_files(self, name: str) -> Files:
-        """Return the standard files of metadata that may lie among the user's, but no links."""
-        return {
-            path: source
-            for path, source in self.metadata_files(name).items()
-            if path.partition("/")[2] in STANDARD_METADATA_NAMES
-            and source == os.path.join(self.site(name), path)
-        }
 
     def _entry_points(self, group: str | None) -> dict[tuple[str, str], str]:
         return entry_point_modules(self.distributions.values(), group)

@@ -6,7 +6,6 @@ library would not see what a call does to it.
 
 from __future__ import annotations
 
-import os
 import pickle
 import pkgutil
 import sys
@@ -15,28 +14,27 @@ from typing import Any
 from . import _wire
 from ._own_modules import is_own_module
 
+# The generators behind the functions of `random`, whose methods `from random import gauss` imports.
+DEFAULT_GENERATORS = [("random", "_inst"), ("numpy.random.mtrand", "_rand")]
+PROCESS_OBJECTS = [("os", "environ"), ("os", "environb"), *DEFAULT_GENERATORS]
 # `_settings` transfers their state.
 SETTINGS_OBJECTS = [("matplotlib", "rcParams"), ("mpmath", "mp")]
 
 
-def reduce_environment(value: Any) -> Any:
-    """Reduce `os.environ` or `os.environb`, or return ``None``."""
-    if value is os.environ:
-        return pkgutil.resolve_name, ("os:environ",)
-    if value is os.environb:
-        return pkgutil.resolve_name, ("os:environb",)
+def reduce_by_name(value: Any, attributes: list[tuple[str, str]]) -> Any:
+    """Reduce an object that is one of some module attributes to its name, or return ``None``."""
+    for module, name in attributes:
+        if value is getattr(sys.modules.get(module), name, None):
+            return pkgutil.resolve_name, (f"{module}:{name}",)
     return None
 
 
 def reduce_settings(value: Any) -> Any:
     """Reduce the object that holds a library's current settings, or return ``None``."""
-    for module, name in SETTINGS_OBJECTS:
-        if value is getattr(sys.modules.get(module), name, None):
-            return pkgutil.resolve_name, (f"{module}:{name}",)
     decimal = sys.modules.get("decimal")
     if decimal and type(value) is decimal.Context and value is decimal.getcontext():
         return decimal.getcontext, ()
-    return None
+    return reduce_by_name(value, SETTINGS_OBJECTS)
 
 
 def is_library_attribute(value: Any) -> bool:

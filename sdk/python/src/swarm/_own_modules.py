@@ -87,14 +87,11 @@ def modules_named_by(function: types.FunctionType) -> Iterator[tuple[str, Any]]:
     return (it for it in values if is_own_module(it[1]))
 
 
-def own_module_of(definition: Any) -> types.ModuleType | None:
-    """Return the user's module whose variables a function has, or that defines a class."""
-    if not isinstance(definition, types.FunctionType):
-        module = sys.modules.get(str(getattr(definition, "__module__", None)))
-        return module if is_own_module(module) else None
+def own_module_of(function: types.FunctionType) -> types.ModuleType | None:
+    """Return the user's module whose variables a function has."""
     # `functools.wraps` gives a wrapper the `__module__` of another function.
-    module = sys.modules.get(definition.__globals__.get("__name__", ""))
-    is_own = is_own_module(module) and vars(module) is definition.__globals__
+    module = sys.modules.get(function.__globals__.get("__name__", ""))
+    is_own = is_own_module(module) and vars(module) is function.__globals__
     return module if is_own else None
 
 

@@ -76,6 +76,7 @@ class Selection:
         own_modules: The files of each module that is not installed, or only as an editable
             install. Their paths are relative to a directory on `sys.path`.
         own_locations: The file or directory of each of those modules.
+        metadata_sites: Where those entries of `own_modules` are from that hold metadata.
         packages: The installed packages.
         interpreter_packages: The other packages that the interpreter needs.
         distributions: The names of the selected Python distributions.
@@ -83,6 +84,7 @@ class Selection:
 
     own_modules: dict[str, Files] = field(default_factory=dict)
     own_locations: dict[str, str] = field(default_factory=dict)
+    metadata_sites: dict[str, str] = field(default_factory=dict)
     packages: set[Package] = field(default_factory=set)
     interpreter_packages: set[Package] = field(default_factory=set)
     distributions: set[str] = field(default_factory=set)
@@ -199,8 +201,9 @@ class Selector:
         installation = self.installation
         if installation.source_directory(name):
             # Many packages read their version from their metadata.
-            metadata_files = installation.editable_metadata_files(name)
-            self.selection.own_modules[f"{name} (metadata)"] = metadata_files
+            key = f"{name} (metadata)"
+            self.selection.own_modules[key] = installation.metadata_files(name)
+            self.selection.metadata_sites[key] = installation.site(name)
             return set(map(ModuleName, self.editable_modules(name)))
         if owners := installation.owners_of_distribution(name):
             return set(map(ManagedName, owners))

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ._canonical import HashingFile
-from ._library_objects import reduce_environment, reduce_with_getattr
+from ._library_objects import PROCESS_OBJECTS, reduce_by_name, reduce_with_getattr
 from ._machine_local import (
     MachineLocalStateError,
     keep_with_worker,
@@ -47,7 +47,7 @@ class PartialPickler(pickle.Pickler):
             if self.is_of_module:
                 keep_with_worker(value)
             reject_machine_local(value)
-            if reduced := reduce_environment(value):
+            if reduced := reduce_by_name(value, PROCESS_OBJECTS):
                 return reduced
             self.visit(value)
             if is_divisible(value):

@@ -14,7 +14,6 @@ import io
 import logging
 import operator
 import pickle
-import random
 import sys
 import types
 import weakref
@@ -30,7 +29,8 @@ from ._canonical import CACHED_FUNCTION, is_special_module
 from ._errors import Error, SerializationError
 from ._future import Future
 from ._library_objects import (
-    reduce_environment,
+    PROCESS_OBJECTS,
+    reduce_by_name,
     reduce_irregular_array,
     reduce_settings,
     reduce_swapped_array,
@@ -243,7 +243,8 @@ class DependencyPickler(cloudpickle.Pickler):
             return type(value), (dict(value),)
         if is_instance(value, "numpy", "ndarray"):
             return self.reduce_array(value)
-        return self.reduce_stateful(value)
+        reject_machine_local(value)
+        return reduce_by_name(value, PROCESS_OBJECTS) or NotImplemented
 
     def reduce_for_variables(self, variables: UsedVariables, value: Any) -> Any:
         """Reduce an object that is special if workers get variables, or return ``None``."""
@@ -347,18 +348,6 @@ class DependencyPickler(cloudpickle.Pickler):
         if isinstance(reduced[1][0], pickle.PickleBuffer):
             self.buffers.next_owner = array
         return reduced
-
-    def reduce_stateful(self, value: Any) -> Any:
-        """Check an object for state that must not simply be copied."""
-        reject_machine_local(value)
-        if is_random_generator(value):
-            # `from random import gauss` imports a method of the module's generator.
-            if value is vars(random)["_inst"]:
-                return operator.attrgetter("_inst"), (random,)
-            legacy = sys.modules.get("numpy.random.mtrand")
-            if legacy and value is legacy._rand:
-                return operator.attrgetter("_rand"), (legacy,)
-        return reduce_environment(value) or NotImplemented
 
 
 class BodyPickler(DependencyPickler):

@@ -158,14 +158,10 @@ def interpret(
         cause = missing or restore_exception(
             RemoteValue(outcome.payload, outputs), outcome.details
         )
-        lines = [
-            f"a worker could not import the script: {type(cause).__name__}: {cause}"
-        ]
-        lines += [
-            *getattr(cause, "__notes__", ()),
-            import_hint(script_path or "your script"),
-        ]
-        failure = ScriptImportError("\n".join(lines))
+        failure = ScriptImportError(
+            f"a worker could not import the script: {type(cause).__name__}: {cause}\n"
+            + import_hint(script_path or "your script")
+        )
         failure.__cause__ = cause
         return failure
     if outcome.kind == "suspended":
@@ -186,11 +182,7 @@ def interpret(
         if type(error) is ModuleNotFoundError and is_unshipped(error.name, outputs):
             return missing_module_error(str(error.name), outcome.details)
         return error
-    lines = [
-        f"the executor's initializer raised {error!r}",
-        *getattr(error, "__notes__", ()),
-    ]
-    broken = InitializerError("\n".join(lines))
+    broken = InitializerError(f"the executor's initializer raised {error!r}")
     broken.__cause__ = error
     return broken
 

@@ -47,7 +47,7 @@ from .import_effects import (
     reopen_replaced,
 )
 from .loading import CallLoader, LoadedCall
-from .replay import Replay
+from .replay import RelativePickler, Replay
 from .scheduling import Fork, ScheduledCall
 from .script import ImportedScript
 from .task import TaskDirectory
@@ -143,21 +143,10 @@ class RunningCall:
     ) -> None:
         """Queue a call. The job's own functions and classes are not pickled again."""
         assert self.task.root_call
-        file = io.BytesIO()
-        pickler = SpawnPickler(file)
-        pickler.keys_by_id = self.loader.definition_keys(self.task, self.task.root_call)
-        pickler.dump((function, tuple(args), tuple(kwargs.items())))
-        body = _wire.Payload(file.getvalue())
+        keys = self.loader.definition_keys(self.task.root_call)
+        call = (function, tuple(args), tuple(kwargs.items()))
+        body = RelativePickler(self.task, keys).serialize(call)
         self.spawned.append(_wire.WireCall(body, None, {}, {}, None))
-
-
-class SpawnPickler(cloudpickle.Pickler):
-    """Refers to the job's definitions by their keys."""
-
-    keys_by_id: Mapping[int, int]
-
-    def persistent_id(self, value: Any) -> int | None:
-        return self.keys_by_id.get(id(value))
 
 
 current: RunningCall | None = None

@@ -115,9 +115,7 @@ class CallLoader:
         function, args, keyword_items = references.unpickle(call.body)
         return LoadedCall(function, args, dict(keyword_items), references)
 
-    def definition_keys(
-        self, task: TaskDirectory, call: _wire.WireCall
-    ) -> dict[int, int]:
+    def definition_keys(self, call: _wire.WireCall) -> dict[int, int]:
         """Return the key of each of a call's definitions by its id, if they are loaded."""
         if not call.definitions:
             return {}

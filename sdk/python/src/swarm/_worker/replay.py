@@ -68,6 +68,8 @@ class Replay:
     def __init__(self, loaded: LoadedCall, history: Sequence[RecordedJoin]) -> None:
         self.loaded = loaded
         self.references = loaded.references
+        self.task = loaded.references.task
+        self.keys_by_id = loaded.references.definitions.keys_by_id
         self.history = tuple(history)
         self.replayed_count = 0
         self.fork: Fork | None = None
@@ -120,7 +122,7 @@ class Replay:
         name = _wire.function_name(function)
         body = (function, tuple(args), tuple(kwargs.items()))
         payload = self.serialize(body, f"the call of `{name}`")
-        canonical = FingerprintPickler(self).serialize(body)
+        canonical = FingerprintPickler(self.task, self.keys_by_id).serialize(body)
         digest = hashlib.blake2b(pickle.dumps(canonical), digest_size=FINGERPRINT_BYTES)
         return ChildCall(name, payload, digest.digest())
 
@@ -131,7 +133,7 @@ class Replay:
             SerializationError: If the value cannot be pickled.
         """
         try:
-            return RelativePickler(self).serialize(value)
+            return RelativePickler(self.task, self.keys_by_id).serialize(value)
         except Error:
             raise
         except Exception as cause:
@@ -153,9 +155,8 @@ class Replay:
         return map(self.load_result, recorded.outcomes)
 
     def suspend(self, children: Sequence[ChildCall]) -> NoReturn:
-        task = self.references.task
         name = _wire.function_name(self.loaded.function)
-        own = make_replayable(task, name, self.references.call)
+        own = make_replayable(self.task, name, self.references.call)
         pending = RecordedJoin(tuple(child.fingerprint for child in children))
         self.fork = Fork(
             own._replace(history=(*self.history, pending)),
@@ -186,11 +187,11 @@ class Replay:
 class RelativePickler(cloudpickle.Pickler):
     """Refers to what the other calls have anyway: definitions, and the job's shared blobs."""
 
-    def __init__(self, replay: Replay) -> None:
+    def __init__(self, task: TaskDirectory, keys_by_id: Mapping[int, int]) -> None:
         self.file = io.BytesIO()
-        self.keys_by_id = replay.references.definitions.keys_by_id
+        self.keys_by_id = keys_by_id
         self.blob_names: list[str] = []
-        task, blob_names = replay.references.task, self.blob_names
+        blob_names = self.blob_names
 
         def stays_in_pickle(buffer: pickle.PickleBuffer) -> bool:
             if name := task.find_shared_blob(buffer.raw()):
