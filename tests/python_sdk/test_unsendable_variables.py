@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.python_sdk.support import run_script
 
 SCRIPT = """
@@ -73,3 +75,16 @@ def test_reassigned_object_that_cannot_be_copied_causes_a_warning(
     )
     assert "(0, 0, 2)" in stdout
     assert "`pending` cannot be sent" in stderr and "idle" not in stderr
+
+
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_library_object_that_the_main_block_changes_causes_a_warning(
+    tmp_path: Path, is_changed: bool
+) -> None:
+    _, stderr = run(
+        tmp_path,
+        top_level="from decimal import BasicContext; BasicContext.prec = 3",
+        body="return BasicContext.prec",
+        guard="BasicContext.prec = 5" if is_changed else "pass",
+    )
+    assert ("`BasicContext` cannot be sent" in stderr) == is_changed

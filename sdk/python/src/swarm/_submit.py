@@ -317,7 +317,6 @@ class JobSubmitter:
             module_files=module_files,
             workspace=workspace,
             pool_id=self.workers.id if self.is_new_pool else "",
-            function_name=batch[0].name,
             has_memory_limit=self.options.memory is not None,
             worker_number=next(worker_numbers),
             converts_arrays=self.converts_arrays,

@@ -45,7 +45,7 @@ from ._own_modules import (
     names_in,
     own_module_of,
 )
-from ._partial_copy import PartialPickler
+from ._partial_copy import PartialPickler, describe
 from ._paths import is_user_code
 from ._stand_ins import Original, UnsentObject, attributes_of
 
@@ -110,7 +110,8 @@ class UsedVariables:
         self.sent_of_modules: list[tuple[_wire.VariableKey, Any]] = []
         self._globals = script.namespace if script else {}
         self._unsent = unsent
-        self._arrays = InheritedArrays() if would_fork else None
+        self._would_fork = would_fork
+        self._arrays = InheritedArrays()
         self._pickled_count = 0
         self._visited: dict[int, Any] = {}
         self._named_modules: set[types.ModuleType] = set()
@@ -129,7 +130,7 @@ class UsedVariables:
         if is_own_module(key.owner) and is_bound_by_import(key, value):
             if not isinstance(value, types.ModuleType):
                 self.add_those_of(value)
-        elif not is_library_attribute(value):
+        elif (self.script and self._would_fork) or not is_library_attribute(value):
             self.keys[key] = None
 
     def add_those_of(self, definition: Any) -> None:
@@ -215,7 +216,7 @@ class UsedVariables:
 
     def reduce_inherited_array(self, array: Any) -> Any:
         """Reduce an array in a variable as a forked worker would have it, or return ``None``."""
-        return self._arrays.reduce(array) if self._arrays else None
+        return self._arrays.reduce(array) if self._would_fork else None
 
     def value(self, key: _wire.VariableKey) -> Any:
         """Return the current value of a variable."""
@@ -239,6 +240,8 @@ class UsedVariables:
     def _value_to_send(
         self, key: _wire.VariableKey, value: Any, is_random: bool
     ) -> Any:
+        if is_library_attribute(value):
+            return _wire.UnsentVariable("", text=describe(value))
         is_of_module = self.is_of_module(key)
         constant_names = self.script.constant_names if self.script else ()
         is_reassigned = key.owner is None and key.name not in constant_names

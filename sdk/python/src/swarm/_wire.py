@@ -153,11 +153,13 @@ class UnsentVariable(NamedTuple):
             Empty if workers are meant to have other values.
         is_reassigned: Whether the script may have replaced the value of its import.
         partial_copy: A pickle of the value with stand-ins for some parts. May be empty.
+        text: The `repr` of an object that its library has created, to compare with the worker's.
     """
 
     reason: str
     is_reassigned: bool = False
     partial_copy: bytes = b""
+    text: str = ""
 
 
 class WarningFilter(NamedTuple):
@@ -235,7 +237,6 @@ class WorkerSettings(NamedTuple):
         module_files: The caller's path of each own module.
         workspace: What the workspace lacks.
         pool_id: Differs between jobs that would have pools of their own.
-        function_name: Names the function of the first call.
         has_memory_limit: Whether what other functions have cached could fail a call.
         worker_number: For `multiprocessing.current_process`, if the task starts a process.
         converts_arrays: Whether results get the arrays of pickle's default protocol, unlike with loky.
@@ -250,7 +251,6 @@ class WorkerSettings(NamedTuple):
     module_files: dict[str, str]
     workspace: WorkspaceSettings
     pool_id: str
-    function_name: str
     has_memory_limit: bool
     worker_number: int
     converts_arrays: bool
@@ -316,7 +316,7 @@ class EntryPointLookup(NamedTuple):
 
 
 class StateDifference(NamedTuple):
-    """A variable that the script reassigns cannot be sent, and has the value of the import."""
+    """A variable that the program has changed cannot be sent, and has the value of the import."""
 
     name: str
 

@@ -171,7 +171,7 @@ class Supervisor:
         """Stop a process whose earlier pool could affect the calls of the next."""
         settings = task.settings
         definitions = task.calls[0].definitions if task.calls else None
-        function = (settings.function_name, definitions and definitions.payload)
+        function = definitions and (definitions.function_name, definitions.payload)
         if settings.pool_id != self.pool_id:
             may_lack_memory = settings.has_memory_limit and function != self.function
             if self.process and (

@@ -23,6 +23,7 @@ from .. import _stand_ins, _wire
 from .._canonical import CanonicalPickler
 from .._errors import SerializationError
 from .._own_modules import is_own_module
+from .._partial_copy import describe
 from . import buffers
 
 IMMUTABLE_TYPES = (bool, bytes, float, int, str, types.NoneType)
@@ -60,6 +61,8 @@ class WorkerVariables:
         self._script: dict[str, Any] = {}
         self._own_keys: set[_wire.VariableKey] = set()
         self._differences: list[str] = []
+        self._compared_ids: set[int] = set()
+        self._has_initializer = False
         self._digests: dict[_wire.VariableKey, str | None] = {}
         self._earlier_keys: set[_wire.VariableKey] = set()
         self._pinned: set[_wire.VariableKey] = set()
@@ -83,6 +86,7 @@ class WorkerVariables:
     @contextlib.contextmanager
     def initializing(self) -> Iterator[None]:
         """Keep later calls from assigning the variables that this block uses or assigns."""
+        self._has_initializer = True
         owners = [None, *filter(is_own_module, list(sys.modules.values()))]
         before = {it: dict(vars(it) if it else self._script) for it in owners}
         yield
@@ -190,10 +194,17 @@ class WorkerVariables:
         self, key: _wire.VariableKey, unsent: _wire.UnsentVariable
     ) -> list[SentVariable]:
         """Return a copy of what could be sent of a variable, with this process's other parts."""
-        if not unsent.reason or key in self._pinned:
-            return []
         namespace = self._namespace(key)
         own = namespace.get(key.name)
+        if (
+            unsent.text
+            and not self._has_initializer
+            and id(own) not in self._compared_ids
+        ):
+            self._compared_ids.add(id(own))  # calls may change it later
+            self._differences += [key.name] if describe(own) != unsent.text else []
+        if not unsent.reason or key in self._pinned:
+            return []
         with contextlib.suppress(Exception):  # there is none, or it cannot be rebuilt
             own_parts: set[int] = set()
             copied = pickle.loads(unsent.partial_copy)
