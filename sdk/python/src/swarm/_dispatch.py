@@ -105,12 +105,6 @@ class Dispatcher:
             dependency._when_done(functools.partial(self._on_dependency, queued))
         self._wake()
 
-    def count_calls(self) -> tuple[int, int]:
-        """Return how many calls are in flight, and how many are waiting."""
-        with self._changed:
-            running = sum(len(task.calls) for task in self._in_flight)
-            return running, len(self._ready) + len(self._blocked)
-
     def wait(self, timeout: float | None = None) -> bool:
         """Wait until all futures are done, and return whether they are."""
         with self._changed:

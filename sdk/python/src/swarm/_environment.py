@@ -148,8 +148,7 @@ def prepare(
     if job_options.in_place:
         return Environment({}, frozenset(_packages.select(modules).own_locations), {})
     client = connection.client
-    models = _models.directories(model_names)
-    extra = (*as_strings(job_options.with_), *models)
+    extra = (*as_strings(job_options.with_), *map(_models.directory, model_names))
     ship = job_options.ship
     repacks = ship == "auto" and can_resubmit and not connection.has_seen_upgrade
     options = SoftwareOptions(extra, ship, job_options.exclusion_patterns(), repacks)

@@ -163,11 +163,6 @@ class Executor(futures.Executor):
         self._is_shut_down = False
         self._has_read_settings = False
 
-    def __repr__(self) -> str:
-        state = "shut down, " if self._is_shut_down else ""
-        running, waiting = self._dispatcher.count_calls()
-        return f"<swarm.Executor: {state}{running} calls running, {waiting} waiting>"
-
     def __exit__(
         self,
         exc_type: type[BaseException] | None,
@@ -243,9 +238,8 @@ class Executor(futures.Executor):
         self._check_usable()
         is_chunked = chunksize > 1 and not isinstance(fn, STATELESS_CALLABLES)
         function = ChunkCall(fn, unpacks=True) if is_chunked else fn
-        feeder = MapFeeder[Any](self, function, iterables)
-        if is_chunked:
-            feeder.arguments = split_into_chunks(feeder.arguments, chunksize)
+        size = chunksize if is_chunked else None
+        feeder = MapFeeder[Any](self, function, iterables, size)
         feeder.feed(buffersize)
         results = feeder.results(deadline)
         return flatten(results) if is_chunked else results
@@ -337,11 +331,14 @@ class MapFeeder(Generic[T]):
         executor: Executor,
         function: Callable[..., T],
         iterables: Sequence[Iterable[Any]],
+        chunksize: int | None,
     ) -> None:
         self.executor = executor
         self.function = function
         self.capture_pass = executor._capturer.start_pass()
-        self.arguments = self.capture_pass.zip(iterables)
+        items = self.capture_pass.zip(iterables)
+        chunks = iter(lambda: tuple(itertools.islice(items, chunksize)), ())
+        self.arguments = chunks if chunksize else items
         self.futures: collections.deque[Future[T]] = collections.deque()
         self.is_exhausted = False
 
@@ -368,10 +365,6 @@ class MapFeeder(Generic[T]):
         finally:
             for future in self.futures:
                 future.cancel()
-
-
-def split_into_chunks(items: Iterator[T], size: int) -> Iterator[tuple[T, ...]]:
-    return iter(lambda: tuple(itertools.islice(items, size)), ())
 
 
 def flatten(chunks: Iterator[list[T]]) -> Iterator[T]:

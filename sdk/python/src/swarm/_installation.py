@@ -6,6 +6,7 @@ processes produce the same layers for it.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
@@ -20,7 +21,6 @@ from typing import TYPE_CHECKING
 
 from . import _managers
 from ._entry_points import entry_point_modules
-from ._errors import print_message
 from ._wire import CALLER_VARIABLE
 
 if TYPE_CHECKING:
@@ -164,12 +164,9 @@ class Installation:
 
         requirements = []
         for line in self.distributions[name].requires or []:
-            try:
+            # A call that needs such a dependency misses its module, and gets it then.
+            with contextlib.suppress(InvalidRequirement):
                 requirements.append(Requirement(line))
-            except InvalidRequirement:
-                print_message(
-                    f"warning: ignoring the invalid requirement `{line}` of {name}"
-                )
         return [
             it for it in requirements if normalize_name(it.name) in self.distributions
         ]

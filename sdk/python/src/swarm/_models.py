@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
 from ._errors import Error
@@ -46,16 +46,12 @@ def directory_name(name: str) -> str:
     return f"models--{name.replace('/', '--')}"
 
 
-def directories(names: Sequence[str]) -> list[str]:
-    """Return the directory in the cache of each model.
+def directory(name: str) -> str:
+    """Return a model's directory in the cache.
 
     Raises:
-        Error: If a model has not been downloaded.
+        Error: If it has not been downloaded.
     """
-    return [str(directory(name)) for name in names]
-
-
-def directory(name: str) -> Path:
     cache = cache_directory()
     found = cache / directory_name(name)
     if not any(found.glob("snapshots/*/*")):
@@ -63,4 +59,4 @@ def directory(name: str) -> Path:
             f"the model `{name}` is not in the Hugging Face cache in {cache}\n"
             f"hint: load it once on this machine, or run `hf download {name}`"
         )
-    return found
+    return str(found)

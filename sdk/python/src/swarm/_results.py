@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import json
 import linecache
 import logging
 import multiprocessing  # noqa: F401 - lets results refer to the script as `__mp_main__`
@@ -29,7 +28,6 @@ from ._errors import (
     SerializationError,
     WorkerCrashError,
     import_hint,
-    print_message,
     warn_once,
 )
 from ._installation import current_installation
@@ -55,7 +53,6 @@ HINTS = {
     ),
 }
 
-reported_library_modules: set[str] = set()
 # Local classes that were pickled by value, because workers cannot import them.
 classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
 
@@ -179,8 +176,9 @@ def interpret(
         return value
     error = restore_exception(value, outcome.details)
     if outcome.kind == "raised":
-        if type(error) is ModuleNotFoundError and is_unshipped(error.name, outputs):
-            return missing_module_error(str(error.name), outcome.details)
+        name = error.name if type(error) is ModuleNotFoundError else None
+        if name and name not in outputs.modules and is_importable(name):
+            return missing_module_error(name, outcome.details)
         return error
     broken = InitializerError(f"the executor's initializer raised {error!r}")
     broken.__cause__ = error
@@ -196,7 +194,7 @@ def missed_modules(events: Iterable[_wire.Event]) -> list[str]:
         elif isinstance(event, _wire.EntryPointLookup):
             installed = current_installation().entry_points(event.group)
             modules += [installed[it] for it in sorted(installed.keys() - event.found)]
-    return [it for it in modules if it.isidentifier() and is_importable(it)]
+    return [it for it in modules if is_importable(it)]
 
 
 def missed_library_modules(events: Iterable[_wire.Event]) -> set[str]:
@@ -205,20 +203,16 @@ def missed_library_modules(events: Iterable[_wire.Event]) -> set[str]:
     if not reports:
         return set()
     installed = current_installation().providers.keys() & set().union(*reports)
-    return {it for it in installed if it.isidentifier() and is_importable(it)}
+    return {it for it in installed if is_importable(it)}
 
 
 def report_missed_library_modules(modules: set[str]) -> None:
     """Warn that results may lack what these modules contribute, about each only once."""
-    if not (new := sorted(modules - reported_library_modules)):
-        return
-    reported_library_modules.update(new)
-    names = ", ".join(f"`{it}`" for it in new)
-    print_message(
-        f"warning: a library has looked for {names}, which only your machine has, so its "
-        "results may differ\n"
-        f"hint: pass `packages={json.dumps(new)}`"
-    )
+    for name in sorted(modules):
+        warn_once(
+            f"a library has looked for `{name}`, which only your machine has, so its "
+            f'results may differ\nhint: pass `packages=["{name}"]`'
+        )
 
 
 def missing_module_error(module: str, details: str = "") -> Error:
@@ -232,14 +226,9 @@ def missing_module_error(module: str, details: str = "") -> Error:
     return error
 
 
-def is_unshipped(module: str | None, outputs: TaskOutputs) -> bool:
-    """Return whether a name is that of a top-level module which only this machine has."""
-    if not module or not module.isidentifier() or module in outputs.modules:
-        return False
-    return is_importable(module)
-
-
 def is_importable(module: str) -> bool:
+    if not module.isidentifier():
+        return False
     if module in sys.modules:
         return sys.modules[module] is not None
     spec = importlib.util.find_spec(module)
