@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
 import pickle
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures.process import BrokenProcessPool
-from typing import Any
+from typing import Any, NoReturn
 
 # Control characters other than tab and newline.
 CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -128,6 +129,27 @@ class RemoteError(Exception):
 
 class NodeUnavailableError(Error):
     """No node is running in the data directory, or it stopped during the request."""
+
+
+# What the current call, or the import of the script, has been refused.
+refusals: list[Error] = []
+
+
+def refuse(error: Error) -> NoReturn:
+    """Raise an error in a worker that the user's code cannot suppress."""
+    refusals.append(error)
+    raise error
+
+
+@contextlib.contextmanager
+def failing_after_refusal() -> Iterator[None]:
+    """Raise the first error of `refuse` after a block, even if that has handled it."""
+    refusals.clear()
+    try:
+        yield
+    finally:
+        if refusals:
+            raise refusals[0]
 
 
 def sanitize(text: str) -> str:

@@ -7,12 +7,10 @@ See also: `_partial_copy` creates them, and `_worker.variables` assigns the vari
 
 from __future__ import annotations
 
-import contextlib
 import io
-from collections.abc import Iterator
 from typing import Any, NamedTuple, NoReturn
 
-from ._errors import SerializationError
+from ._errors import SerializationError, refuse
 
 
 class Original(NamedTuple):
@@ -33,8 +31,6 @@ class Original(NamedTuple):
 
 # The stand-ins that this process has got, by their variables.
 received: dict[str, Original] = {}
-# Those that the current call has tried to use.
-used: set[Original] = set()
 
 
 class UnsentObject:
@@ -62,20 +58,10 @@ class UnsentObject:
         self.__call__()
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> NoReturn:
-        used.add(self.__original__)
-        raise SerializationError(self.__original__.reason)
+        refuse(SerializationError(self.__original__.reason))
 
     __setattr__ = __getitem__ = __setitem__ = __contains__ = __len__ = __call__
     __enter__ = __exit__ = __iter__ = __next__ = __call__
-
-
-@contextlib.contextmanager
-def failing_on_use() -> Iterator[None]:
-    """Raise a `SerializationError` after a block that has handled the error of a stand-in."""
-    used.clear()
-    yield
-    if used:
-        raise SerializationError(min(used).reason)
 
 
 def kind_of(value: Any) -> str:

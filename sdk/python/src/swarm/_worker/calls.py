@@ -25,14 +25,15 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from .. import _settings, _stand_ins, _wire
-from .._errors import SerializationError
+from .. import _settings, _wire
+from .._errors import SerializationError, failing_after_refusal
 from .._library_objects import reduce_irregular_array, reduce_swapped_array
 from .context import InheritedContext
 from .destructors import skip_destructors
 from .files import (
     TruncationGuard,
     WorkspaceObserver,
+    descriptor_path,
     flush_streams,
     has_busy_thread,
     open_result_files,
@@ -43,7 +44,10 @@ from .import_effects import (
     OpenFile,
     WriteGuard,
     discarded_output,
+    find_logs,
     flush_open_files,
+    follow_rotation,
+    release_logs,
     reopen_replaced,
 )
 from .loading import CallLoader, LoadedCall
@@ -170,7 +174,9 @@ class CallRunner:
         self.pending_settings: dict[str, bytes] = {}
         self.pool_id: str | None = None
         self.import_failure: _wire.CallOutcome | None = None
-        self.files_of_import: list[OpenFile] = []
+        self.files_to_reopen: list[OpenFile] = []
+        # Those that were open before the first call. A later one may belong to one call only.
+        self.logs: list[io.TextIOWrapper] | None = None
         self.initializer_outcome: _wire.CallOutcome | None = None
         self.pid = os.getpid()
 
@@ -229,6 +235,7 @@ class CallRunner:
         shared_directories = task.settings.workspace.shared_directories
         try:
             with (
+                failing_after_refusal(),
                 discarded_output(),
                 self.context.importing_script(),
                 self.workspace.importing_script(would_fork=startup.would_fork),
@@ -249,11 +256,11 @@ class CallRunner:
         if os.getpid() != self.pid:
             os._exit(0)
         skip_destructors(gc.get_objects())
-        self.files_of_import = flush_open_files()
+        self.files_to_reopen = flush_open_files()
 
     def run_calls(self, task: TaskDirectory, request: RunRequest) -> RequestFinished:
-        reopen_replaced(self.files_of_import)
-        self.files_of_import = []
+        reopen_replaced(self.files_to_reopen)
+        self.files_to_reopen = []
         threads = set(threading.enumerate())
         seconds = 0.0
         is_stale = False
@@ -269,9 +276,15 @@ class CallRunner:
         # A thread may open a file just before it ends, so threads are examined first.
         is_busy = has_busy_thread(threads)
         open_files = open_result_files()
-        may_write_later = is_busy or bool(open_files)
+        must_exit = is_busy or self.workspace.exit_handlers.has_any
+        self.logs = self.logs and follow_rotation(self.logs)
+        logs = self.logs or []
+        has_only_logs = open_files <= {descriptor_path(it.fileno()) for it in logs}
+        # Another thread could write to a log while it is released.
+        if has_only_logs and not must_exit and threading.active_count() == 1:
+            self.files_to_reopen, open_files = release_logs(logs), set()
         return RequestFinished(
-            must_exit=may_write_later or self.workspace.exit_handlers.has_any,
+            must_exit=must_exit or bool(open_files),
             has_changed_environment=self.workspace.has_changed_environment(),
             open_files=open_files,
             is_stale=is_stale,
@@ -319,17 +332,14 @@ class CallRunner:
         started_at = time.monotonic()
         try:
             self.context.apply(call.context)
-            with (
-                self.workspace.checking_variables(),
-                _stand_ins.failing_on_use(),
-                self.truncation_guard,
-            ):
+            with failing_after_refusal(), self.truncation_guard:
                 with self.context.loading():
                     _settings.write_all(self.pending_settings)
                     self.pending_settings = {}
                     loaded = self.loader.load(task, call)
                 description = describe(loaded)
                 if not is_initializer:
+                    self.logs = find_logs() if self.logs is None else self.logs
                     self.connection.send(CallStarted(description))
                 # Imports happen only once, so they would distort the estimate for later calls.
                 started_at = time.monotonic()

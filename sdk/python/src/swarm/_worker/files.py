@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Any, NoReturn
 
 from .. import _paths, _wire
-from .._errors import WorkspaceError
+from .._errors import WorkspaceError, refuse
 from .child_variables import PROCESS_EVENTS, unset_child_variables
 
 # The sandbox's own directories, unless the caller has named a path in them.
@@ -59,16 +59,6 @@ class WorkspaceObserver:
                     self._environment.refuse(name)
 
     @contextlib.contextmanager
-    def checking_variables(self) -> Iterator[None]:
-        """Fail the block if it reads a withheld variable, even if it catches the error."""
-        self._environment.read_error = None
-        try:
-            yield
-        finally:
-            if error := self._environment.read_error:
-                raise error
-
-    @contextlib.contextmanager
     def importing_script(self, *, would_fork: bool) -> Iterator[None]:
         """Undo what a block does to the working directory, and ignore its exit handlers.
 
@@ -77,10 +67,7 @@ class WorkspaceObserver:
         """
         inherited = dict(os.environ) if would_fork else {}
         try:
-            with (
-                self.checking_variables(),
-                self.repeating_import(would_fork=would_fork),
-            ):
+            with self.repeating_import(would_fork=would_fork):
                 yield
         finally:
             for name in self._environment.changed_by_user & inherited.keys():
@@ -172,12 +159,10 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
 
     Attributes:
         withheld: Why the worker lacks each of the caller's variables.
-        read_error: The last error that reading one of them has raised.
         changed_by_user: The variables that the user's code has changed or removed.
     """
 
     withheld: Mapping[str, str] = types.MappingProxyType({})
-    read_error: WorkspaceError | None = None
     changed_by_user: frozenset[str] = frozenset()
 
     def __setitem__(self, name: str, value: str) -> None:
@@ -213,12 +198,12 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
 
     def refuse(self, name: str) -> NoReturn:
         """Fail the call for its use of a withheld variable."""
-        self.read_error = WorkspaceError(
+        error = WorkspaceError(
             f"a call read the variable `{name}`, which is not passed on because "
             f"{self.withheld[name]}\n"
             f'hint: pass `env={{"{name}": os.environ["{name}"]}}`, or `secrets=["{name}"]`'
         )
-        raise self.read_error
+        refuse(error)
 
 
 class TruncationGuard:
@@ -235,7 +220,6 @@ class TruncationGuard:
         self._is_active = False
         self._has_hook = False
         self._repeated_module: str | None = None
-        self._error: WorkspaceError | None = None
         if self.paths:
             self._install_hook()
 
@@ -251,12 +235,10 @@ class TruncationGuard:
             self._repeated_module = outer
 
     def __enter__(self) -> None:
-        self._is_active, self._error = True, None
+        self._is_active = True
 
     def __exit__(self, *_: object) -> None:
         self._is_active = False
-        if self._error:  # even if the block has caught it
-            raise self._error
 
     def _install_hook(self) -> None:
         if not self._has_hook:
@@ -279,19 +261,19 @@ class TruncationGuard:
         directory, entry = os.path.split(os.fsdecode(name))
         path = os.path.join(os.path.realpath(directory), entry)
         if self._repeated_module and self._is_result(path) and has_content(path):
-            self._error = WorkspaceError(
+            error = WorkspaceError(
                 f"importing `{self._repeated_module}` again in a worker would erase `{path}`\n"
                 "hint: do that in a function, or import the module at the top of a script "
                 'that has an `if __name__ == "__main__"` block'
             )
-            raise self._error
+            refuse(error)
         if path in self.paths and has_content(path):
-            self._error = WorkspaceError(
+            error = WorkspaceError(
                 f"opening `{path}` again would erase what earlier calls have written; their "
                 "worker had to exit, so that the open file could be delivered\n"
                 'hint: open it with mode "a", or return the data and write it in your program'
             )
-            raise self._error
+            refuse(error)
 
 
 def temporary_paths(result: object) -> tuple[str, ...]:

@@ -12,14 +12,16 @@ import gc
 import io
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from typing import Any, NamedTuple
 
-from .._errors import WorkspaceError
+from .._errors import WorkspaceError, refuse
 from .files import (
     TEMPORARY_DIRECTORIES,
     descriptor_path,
     flush_streams,
+    is_writable_file,
+    log_descriptors,
     writable_descriptors,
 )
 
@@ -41,10 +43,16 @@ CHANGING_EVENTS: dict[str, list[tuple[int, int | None]]] = {
 
 
 class OpenFile(NamedTuple):
-    """A file that the import has left open for writing."""
+    """A file that is open for writing, and that the node may replace before the next call."""
 
     descriptor: int
     path: str
+    flags: int
+
+    @classmethod
+    def of(cls, descriptor: int) -> OpenFile:
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+        return cls(descriptor, descriptor_path(descriptor), flags)
 
 
 @contextlib.contextmanager
@@ -67,20 +75,58 @@ def discarded_output() -> Iterator[None]:
 def flush_open_files() -> list[OpenFile]:
     """Write out what files have buffered, so that it is reverted too, and return them."""
     descriptors = writable_descriptors()
+    for stream in streams_of(descriptors):
+        with contextlib.suppress(OSError, ValueError):
+            stream.flush()
+    return list(map(OpenFile.of, descriptors))
+
+
+def streams_of(descriptors: Set[int]) -> Iterator[Any]:
+    """Yield the file objects that write to some descriptors."""
     for candidate in gc.get_objects() if descriptors else ():
         if issubclass(type(candidate), (io.TextIOWrapper, io.BufferedIOBase)):
             with contextlib.suppress(OSError, ValueError):
                 if candidate.fileno() in descriptors:
-                    candidate.flush()
-    return [OpenFile(it, descriptor_path(it)) for it in descriptors]
+                    yield candidate
+
+
+def find_logs() -> list[io.TextIOWrapper]:
+    """Return the plain text files that are open for appending, and flushed after each line."""
+    flushed = log_descriptors()
+    return [
+        it
+        for it in streams_of(writable_descriptors())
+        if type(it) is io.TextIOWrapper
+        and type(it.buffer) is io.BufferedWriter
+        and OpenFile.of(it.fileno()).flags & os.O_APPEND
+        and (it.line_buffering or it.fileno() in flushed)
+    ]
+
+
+def follow_rotation(logs: list[io.TextIOWrapper]) -> list[io.TextIOWrapper]:
+    """Replace the logs that have been closed or removed with those that have their names now."""
+    if all(not it.closed and is_writable_file(it.fileno()) for it in logs):
+        return logs
+    names = {it.name for it in logs}
+    return [it for it in find_logs() if it.name in names]
+
+
+def release_logs(logs: Sequence[io.TextIOWrapper]) -> list[OpenFile]:
+    """Point logs at `/dev/null`. The node restarts a worker that has a delivered file open."""
+    files = []
+    for log in logs:
+        log.flush()
+        files.append(OpenFile.of(log.fileno()))
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), log.fileno(), inheritable=False)
+    return files
 
 
 def reopen_replaced(files: Sequence[OpenFile]) -> None:
-    """Point the descriptors of files that the node has reverted at their paths again."""
-    for descriptor, path in files:
-        if os.fstat(descriptor).st_nlink > 0:
+    """Point the descriptors of reverted and released files at their paths again."""
+    for descriptor, path, flags in files:
+        if is_writable_file(descriptor):
             continue
-        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
         # It now has the caller's content, which a call must not overwrite from the start.
         if flags & os.O_ACCMODE == os.O_WRONLY:
             flags |= os.O_APPEND
@@ -115,7 +161,6 @@ class WriteGuard:
         )
         self._can_revert = can_revert
         self._is_active = False
-        self._error: WorkspaceError | None = None
 
     def __enter__(self) -> None:
         if self._protected:
@@ -124,8 +169,6 @@ class WriteGuard:
 
     def __exit__(self, *_: object) -> None:
         self._is_active = False
-        if self._error:  # even if the script has caught it
-            raise self._error
 
     def _check(self, event: str, args: tuple[Any, ...]) -> None:
         if not self._is_active or event not in CHANGING_EVENTS:
@@ -136,10 +179,8 @@ class WriteGuard:
             directory = -1 if directory_position is None else args[directory_position]
             path = resolve(args[path_position], directory)
             if path and self._is_protected(path) and has_effect(event, path):
-                self._error = self._error or WorkspaceError(
-                    f"the script's top level changes `{path}`, which a worker cannot revert"
-                )
-                raise self._error
+                text = f"the script's top level changes `{path}`, which a worker cannot revert"
+                refuse(WorkspaceError(text))
 
     def _is_protected(self, path: str) -> bool:
         if "/__pycache__" in path:
