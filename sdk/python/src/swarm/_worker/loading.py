@@ -283,8 +283,9 @@ def make_function(
     own_globals: dict[str, Any],
     *rest: Any,
 ) -> Any:
-    """Create a function. If it is from `__main__`, its globals are `namespace`."""
-    if own_globals.get("__name__") != "__main__":
+    """Create a function. If it has a copy of the globals of `__main__`, it gets `namespace`."""
+    is_imported = own_globals is vars(sys.modules["__main__"])
+    if is_imported or own_globals.get("__name__") != "__main__":
         return make(code, own_globals, *rest)
     namespace.update(own_globals)
     return make(code, namespace, *rest)
