@@ -67,6 +67,8 @@ pub(crate) struct ProcessLimits<'a> {
     /// Whether the files are measured while the command runs. If not, only the free disk space
     /// limits them.
     pub(crate) measures_files: bool,
+    /// Whether a short task may end without a check, because it leaves no process behind.
+    pub(crate) may_defer_check: bool,
     pub(crate) dirs: &'a AttemptDirs,
     /// Returns whether the disk still has free space.
     pub(crate) has_disk_space: &'a (dyn Fn() -> bool + Sync),
@@ -91,6 +93,7 @@ impl<'a> ProcessLimits<'a> {
             captured_bytes_max,
             outputs_bytes_max,
             measures_files: true,
+            may_defer_check: false,
             dirs,
             has_disk_space: &|| true,
             initial_free_bytes,
@@ -226,6 +229,24 @@ impl<'a> ProcessLimits<'a> {
     }
 }
 
+/// The counters at the start of an attempt, so that only later increases count for it. A persistent
+/// worker may already have run other tasks.
+#[derive(Clone, Copy)]
+pub(super) struct UsageBaseline {
+    cpu_ms: u64,
+    oom_kills: u64,
+}
+
+impl UsageBaseline {
+    pub(super) fn measure(processes: &SandboxProcesses) -> Self {
+        let pids = usage::sandbox_pids(processes.init_pid());
+        Self {
+            cpu_ms: pids.map_or(0, |pids| usage::cpu_ms(&pids)),
+            oom_kills: usage::oom_kill_count(),
+        }
+    }
+}
+
 /// One attempt of a native command. Another thread may cancel or freeze it at any time by setting a
 /// flag that the supervisor polls.
 #[derive(Default)]
@@ -237,8 +258,7 @@ pub struct NativeCommandAttempt {
     /// Peak memory usage measured so far.
     memory_bytes: AtomicU64,
     cpu_ms: AtomicU64,
-    /// Baselines from the start of the attempt: CPU time already used by its processes, and the
-    /// system's OOM kill count.
+    /// See [`UsageBaseline`].
     cpu_ms_before: AtomicU64,
     oom_kills_before: AtomicU64,
 }
@@ -320,7 +340,7 @@ impl NativeCommandAttempt {
             }
             let mut sinks =
                 OutputPipeCopier::pair(processes.take_output_pipes(), capture_files, limits)?;
-            self.record_baseline(&processes);
+            self.set_baseline(UsageBaseline::measure(&processes));
             processes.release_start_gate();
             let output_pipes = checkpointed_pipes(&sinks, limits)?;
             let capture = || capture_output(&[processes.bwrap_pidfd()], &mut sinks, limits);
@@ -342,14 +362,10 @@ impl NativeCommandAttempt {
         })
     }
 
-    /// Records the current CPU time and OOM kill count, so that only later increases count for this
-    /// attempt. A long-lived process (persistent worker) may already have run other tasks.
-    pub(super) fn record_baseline(&self, processes: &SandboxProcesses) {
-        let cpu_ms =
-            usage::sandbox_pids(processes.init_pid()).map_or(0, |pids| usage::cpu_ms(&pids));
-        self.cpu_ms_before.store(cpu_ms, Ordering::Relaxed);
+    pub(super) fn set_baseline(&self, baseline: UsageBaseline) {
+        self.cpu_ms_before.store(baseline.cpu_ms, Ordering::Relaxed);
         self.oom_kills_before
-            .store(usage::oom_kill_count(), Ordering::Relaxed);
+            .store(baseline.oom_kills, Ordering::Relaxed);
     }
 
     /// Updates the attempt's CPU time from these processes.
@@ -725,10 +741,14 @@ impl<'a> OutputPipeCopier<'a> {
     /// Copies the data available in the pipe to the capture file. This blocks only if a malicious
     /// command holds the pipe's kernel lock.
     fn read_available(&mut self) -> io::Result<()> {
-        if !self.is_open || !poll_readable(&[self.pipe.as_fd()], Some(Duration::ZERO))? {
+        if !self.is_readable()? {
             return Ok(());
         }
         self.exclusively(Self::copy_chunk)
+    }
+
+    fn is_readable(&self) -> io::Result<bool> {
+        Ok(self.is_open && poll_readable(&[self.pipe.as_fd()], Some(Duration::ZERO))?)
     }
 
     /// Changes the capture file under the lock, so that a snapshot sees all of the change or none.
@@ -759,7 +779,12 @@ impl<'a> OutputPipeCopier<'a> {
     /// Drains the pipe after the command has finished. Does not wait for EOF, because a process
     /// outside the sandbox may hold the pipe open forever.
     pub(super) fn drain(&mut self) -> io::Result<()> {
-        (0..PIPE_DRAIN_READS).try_for_each(|_| self.read_available())?;
+        for _ in 0..PIPE_DRAIN_READS {
+            if !self.is_readable()? {
+                break;
+            }
+            self.exclusively(Self::copy_chunk)?;
+        }
         self.exclusively(Self::truncate_middle)
     }
 

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{AttemptLimits, AttemptStatus, EnvName, EnvValue};
 
+use super::SandboxedProgram;
 use super::attempt::{NativeCommandAttempt, ProcessLimits};
+use super::capture_directory::CaptureDirectory;
 use super::checkpoint::{
     AttemptCheckpointing, AttemptDirectoryChanges, Checkpointer, SnapshotReader,
 };
@@ -26,13 +28,11 @@ use super::sandbox::AttemptDirs;
 use super::workspace::{
     BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceProgram, WorkspaceTaskRunner,
 };
-use super::{SandboxedProgram, create_capture_files};
 use crate::CheckpointOptions;
 use crate::backend::{
     Backend, BatchProgressListener, StoppableProcess, TaskBatchExecutionError, TaskDirectories,
     TaskResult,
 };
-use crate::scratch::ScratchDir;
 use crate::task::{CaptureFileRegion, FinishedTask, TaskInvocation, TaskStdin};
 
 /// Runs a native program in a sandbox. Given a batch of tasks, it runs only the first: batching
@@ -42,8 +42,10 @@ pub struct ProcessBackend<'a> {
     mode: ProcessReuseMode<'a>,
     attempt: Arc<NativeCommandAttempt>,
     started_at: Instant,
-    /// Holds the captured output, and the `/tmp` and `/out` of a one-shot process.
-    dir: ScratchDir,
+    /// Also holds the `/tmp` and `/out` of a one-shot process. `None` only while it is dropped.
+    capture: Option<CaptureDirectory>,
+    /// Whether the directory has nothing but the captured output, which the next task can replace.
+    is_capture_reusable: bool,
 }
 
 /// Which process runs a task.
@@ -104,16 +106,20 @@ impl<'a> ProcessBackend<'a> {
     /// Fails if the directory cannot be created.
     pub fn new(
         options: ProcessBackendOptions<'a>,
-        mode: ProcessReuseMode<'a>,
+        mut mode: ProcessReuseMode<'a>,
         scratch: &Path,
     ) -> io::Result<Self> {
-        let dir = ScratchDir::new("command-", scratch)?;
+        let spare = mode
+            .worker()
+            .and_then(|it| it.spare_capture.take()?.reset());
+        let capture = spare.map_or_else(|| CaptureDirectory::create_in(scratch), Ok)?;
         Ok(Self {
             options,
             mode,
             attempt: Arc::default(),
             started_at: Instant::now(),
-            dir,
+            capture: Some(capture),
+            is_capture_reusable: false,
         })
     }
 
@@ -122,8 +128,8 @@ impl<'a> ProcessBackend<'a> {
         task: &TaskInvocation,
         progress: &mut dyn BatchProgressListener,
     ) -> Result<TaskResult, TaskBatchExecutionError> {
-        let dir = self.dir.path();
-        let files = create_capture_files(dir)?;
+        let capture = self.capture.as_ref().expect("the backend is not dropped");
+        let (dir, files) = (capture.path(), &capture.files);
         let mut output = files.each_ref().map(|file| CaptureFileRegion {
             file: Arc::clone(file),
             offset: 0,
@@ -134,7 +140,7 @@ impl<'a> ProcessBackend<'a> {
             options: &self.options,
             attempt: &self.attempt,
             task,
-            output: &files,
+            output: files,
         };
         let mut discarded_files = Vec::new();
         let (finished, changes) = match &mut self.mode {
@@ -153,6 +159,7 @@ impl<'a> ProcessBackend<'a> {
         if !finished.status.is_success() && changes.is_none() {
             check_sandbox(&files[1], dir).map_err(io::Error::other)?;
         }
+        self.is_capture_reusable = finished.status.is_success();
         for (region, captured) in output.iter_mut().zip(finished.captured) {
             region.len = captured.len;
         }
@@ -166,9 +173,27 @@ impl<'a> ProcessBackend<'a> {
     }
 }
 
+impl ProcessReuseMode<'_> {
+    const fn worker(&mut self) -> Option<&mut PersistentWorker> {
+        match self {
+            Self::OneShot { .. } => None,
+            Self::Persistent(worker) | Self::Workspace { worker, .. } => Some(worker),
+        }
+    }
+}
+
+impl Drop for ProcessBackend<'_> {
+    fn drop(&mut self) {
+        if let Some(worker) = self.mode.worker().filter(|_| self.is_capture_reusable) {
+            worker.spare_capture = self.capture.take().and_then(CaptureDirectory::reset);
+        }
+    }
+}
+
 impl Backend for ProcessBackend<'_> {
     fn directories(&self) -> TaskDirectories<'_> {
-        let dir = self.dir.path();
+        let capture = self.capture.as_ref().expect("the backend is not dropped");
+        let dir = capture.path();
         match &self.mode {
             ProcessReuseMode::OneShot { inputs_dir } => TaskDirectories {
                 dir,
@@ -319,6 +344,7 @@ impl TaskLauncher<'_> {
             // Walking the whole workspace every second would slow the command down.
             limits: ProcessLimits {
                 measures_files: false,
+                may_defer_check: definition.program() == WorkspaceProgram::Shell,
                 ..self.limits(&dirs)
             },
             attempt: self.attempt,

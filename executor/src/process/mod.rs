@@ -26,6 +26,7 @@ mod bubblewrap;
     not(target_os = "linux"),
     expect(dead_code, reason = "there are no processes to limit")
 )]
+mod capture_directory;
 mod cgroup;
 mod checkpoint;
 mod discarded;

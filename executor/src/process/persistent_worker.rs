@@ -35,8 +35,10 @@ use rustix::io::ioctl_fionread;
 use swarm_protocol::AttemptStatus;
 
 use super::attempt::{
-    NativeCommandAttempt, OutputPipeCopier, ProcessLimits, capture_output, checkpointed_pipes,
+    LIMIT_CHECK_INTERVAL, NativeCommandAttempt, OutputPipeCopier, ProcessLimits, UsageBaseline,
+    capture_output, checkpointed_pipes,
 };
+use super::capture_directory::CaptureDirectory;
 use super::network::NetworkMonitor;
 use super::processes::{SandboxCommand, SandboxProcesses, poll_readable};
 use super::suspension::ProcessSuspendMethod;
@@ -49,6 +51,8 @@ use crate::wasm::isolate_abstract_sockets;
 
 /// Maximum length of a persistent worker's response line.
 const RESPONSE_BYTES_MAX: usize = 64;
+/// A shorter command line takes little longer than the check of its limits, so several share one.
+const SHORT_TASK_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// A long-lived program that runs many tasks, together with its directories.
 pub struct PersistentWorker {
@@ -59,6 +63,8 @@ pub struct PersistentWorker {
     pub(super) network: Option<Arc<NetworkMonitor>>,
     /// Set if the latest process runs in place in a sandbox.
     pub(super) hidden_path_guard: Option<Arc<AccessRecorder>>,
+    /// That of the previous task, for the next one.
+    pub(super) spare_capture: Option<CaptureDirectory>,
     pub(crate) dirs: Arc<AttemptDirs>,
     _shared_inputs: Option<ScratchDir>,
     _scratch_dir: ScratchDir,
@@ -75,6 +81,9 @@ struct PersistentWorkerProcess {
     suspension: Option<ProcessSuspendMethod>,
     /// Number of tasks that the worker has responded to.
     tasks_completed: u32,
+    /// Set while the usage of short tasks is unmeasured: when the first of them began. Their CPU time
+    /// counts for the next task that is measured.
+    unchecked_since: Option<(Instant, UsageBaseline)>,
     /// Keeps the spawning thread alive until dropped. The kernel kills the sandbox when that thread
     /// exits.
     _thread_guard: Sender<()>,
@@ -103,6 +112,7 @@ impl PersistentWorker {
             workspace: None,
             network: None,
             hidden_path_guard: None,
+            spare_capture: None,
             dirs,
             _shared_inputs: shared_inputs,
             _scratch_dir: scratch_dir,
@@ -191,6 +201,7 @@ impl PersistentWorker {
             output_pipes,
             suspension: None,
             tasks_completed: 0,
+            unchecked_since: None,
             _thread_guard: thread_guard,
         });
         Ok(())
@@ -209,7 +220,10 @@ impl PersistentWorker {
         let Some(mut running) = self.running.take() else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
-        attempt.record_baseline(&running.processes);
+        let (unchecked_since, baseline) = running
+            .unchecked_since
+            .unwrap_or_else(|| (Instant::now(), UsageBaseline::measure(&running.processes)));
+        attempt.set_baseline(baseline);
         if let Some(suspension) = running.suspension.take() {
             suspension.resume(&running.processes);
         }
@@ -259,8 +273,12 @@ impl PersistentWorker {
         {
             // Check the limits now: a short task finishes before the first periodic check, and
             // leaked memory and files accumulate across tasks.
-            let suspension = ProcessSuspendMethod::suspend(processes, || {
-                limits.check(attempt, processes, *tasks_completed)
+            let skips_check = limits.may_defer_check
+                && started_at.elapsed() < SHORT_TASK_TIME_MAX
+                && unchecked_since.elapsed() < LIMIT_CHECK_INTERVAL;
+            let suspension = ProcessSuspendMethod::suspend(processes, || match skips_check {
+                true => Ok(()),
+                false => limits.check(attempt, processes, *tasks_completed),
             });
             let mut drain_output = || sinks.iter_mut().try_for_each(OutputPipeCopier::drain);
             let suspension = match suspension {
@@ -281,6 +299,7 @@ impl PersistentWorker {
                     self.running = suspension.is_some().then_some(PersistentWorkerProcess {
                         suspension,
                         tasks_completed,
+                        unchecked_since: skips_check.then_some((unchecked_since, baseline)),
                         ..running
                     });
                     let captured = sinks.map(|sink| sink.captured);

@@ -62,7 +62,7 @@ pub(in crate::process) struct WorkspaceTaskRunner<'a> {
     pub(in crate::process) attempt: &'a NativeCommandAttempt,
     pub(in crate::process) blobs: &'a BlobLocator<'a>,
     pub(in crate::process) task_variables: &'a [(EnvName, EnvValue)],
-    /// Receives standard output and standard error. Both files are new.
+    /// Receives standard output and standard error. Both files are empty.
     pub(in crate::process) output: &'a [Arc<File>; 2],
     pub(in crate::process) on_live_accesses: &'a mut dyn FnMut(LiveAccessLog),
     /// Set once the workspace of a task with checkpoints is prepared.
