@@ -642,8 +642,9 @@ impl<'a> JobBlobLoader<'a> {
             return Ok(*known);
         }
         let file = open_regular_file(&path, task_path)?;
-        let metadata = file.metadata();
-        let len = metadata.map_err(|error| task_path.io_error(&error))?.len();
+        let unreadable = |error| task_path.io_error(&error);
+        let metadata = file.metadata().map_err(unreadable)?;
+        let len = metadata.len();
         if let Err(error) = check_upload_len(len) {
             let is_named = path == self.to_local_path(task_path.path()?);
             return Err(task_path.error(match is_named {
@@ -654,7 +655,6 @@ impl<'a> JobBlobLoader<'a> {
         if self.skip_hashing {
             return Ok((Hash::of(b""), len));
         }
-        let mut hasher = blake3::Hasher::new();
         // Another run's delivery may have put a link there.
         if path.canonicalize().ok() != location {
             let message = format!(
@@ -663,11 +663,17 @@ impl<'a> JobBlobLoader<'a> {
             );
             return Err(task_path.error(message));
         }
-        hasher
-            .update_reader(file)
-            .map_err(|error| task_path.io_error(&error))?;
-        let hash = Hash::from_bytes(*hasher.finalize().as_bytes());
-        let len = hasher.count();
+        let read = || {
+            let mut hasher = blake3::Hasher::new();
+            let hash = hasher.update_reader(&file)?.finalize();
+            Ok((Hash::from_bytes(*hash.as_bytes()), hasher.count()))
+        };
+        // A node that reads a submitted job file has no user whose state it could keep.
+        let hashed = match self.is_confined() {
+            true => read(),
+            false => swarm_workspace::capture::hash_unless_unchanged(&file, &metadata, read),
+        };
+        let (hash, len) = hashed.map_err(unreadable)?;
         self.referenced.insert(hash);
         self.sources
             .entry(hash)

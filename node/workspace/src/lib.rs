@@ -3,5 +3,6 @@
 //! See also: `swarm-client` applies the tasks' changes to those files.
 
 pub mod capture;
+pub mod leases;
 pub mod selector;
 pub mod state;

@@ -16,6 +16,7 @@ use swarm_protocol::workspace::{EntryKind, FileContent, WorkspaceEntry};
 use swarm_protocol::{BlobRef, Hash};
 
 use super::file_system::{entry_with_metadata, open_quietly};
+use super::hash_table::hash_unless_unchanged;
 use super::stamps::FileStamp;
 use super::{CaptureError, CaptureProgress};
 
@@ -87,7 +88,7 @@ fn hash_file(
     buffer: &mut [u8],
     mut on_hashed: impl FnMut(u64),
 ) -> io::Result<HashedFile> {
-    let mut file = open_quietly(path)?;
+    let file = open_quietly(path)?;
     let metadata = file.metadata()?;
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
@@ -100,14 +101,17 @@ fn hash_file(
     let len = metadata.len();
     check_upload_len(len).map_err(|error| io::Error::other(format!("it {error}")))?;
     let mut hasher = blake3::Hasher::new();
-    while hasher.count() < len {
-        let remaining = usize::try_from(len - hasher.count()).unwrap_or(usize::MAX);
-        let chunk = &mut buffer[..remaining.min(CHUNK_BYTES)];
-        file.read_exact(chunk)?;
-        hasher.update(chunk);
-        on_hashed(chunk.len() as u64);
-    }
-    let hash = Hash::from_bytes(*hasher.finalize().as_bytes());
+    let (hash, _) = hash_unless_unchanged(&file, &metadata, || {
+        while hasher.count() < len {
+            let remaining = usize::try_from(len - hasher.count()).unwrap_or(usize::MAX);
+            let chunk = &mut buffer[..remaining.min(CHUNK_BYTES)];
+            (&file).read_exact(chunk)?;
+            hasher.update(chunk);
+            on_hashed(chunk.len() as u64);
+        }
+        Ok((Hash::from_bytes(*hasher.finalize().as_bytes()), len))
+    })?;
+    on_hashed(len - hasher.count());
     let content = FileContent::Sent(hash);
     Ok(HashedFile {
         content: BlobRef { hash, len },

@@ -22,6 +22,7 @@ mod environment;
 mod error;
 mod file_system;
 mod guesses;
+mod hash_table;
 mod hashing;
 mod in_place;
 mod listing;
@@ -67,6 +68,7 @@ pub use self::error::CaptureError;
 pub use self::file_system::open_quietly;
 pub(crate) use self::file_system::read_quietly;
 use self::file_system::{LocalFileSystem, PathPredicate};
+pub use self::hash_table::hash_unless_unchanged;
 pub use self::in_place::{InPlaceCaptureError, capture_in_place};
 pub use self::listing::{
     LISTED_ENTRIES_MAX, UNNAMED_BYTES_MAX, UNNAMED_FILES_MAX, WORKING_DIRECTORY_ENTRIES_MAX,

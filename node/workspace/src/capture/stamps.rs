@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use super::hashing::HashedFile;
 use procfs_core::FromRead as _;
 use procfs_core::process::{MMPermissions, MemoryMaps};
+use serde::Serialize;
 
 /// How far file times may lag behind the system's clock: two ticks of a kernel with 100 Hz.
 const CLOCK_LAG_MAX: Duration = Duration::from_millis(20);
@@ -22,7 +23,7 @@ const COARSE_CLOCK_LAG_MAX: Duration = Duration::from_secs(3);
 const CACHED_HASHES_MAX: usize = 200_000;
 
 /// The metadata that changes whenever a file or the names in a directory do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct FileStamp {
     device: u64,
     inode: u64,
@@ -76,6 +77,19 @@ impl FileStamp {
     pub(super) const fn identity(&self) -> (u64, u64) {
         (self.device, self.inode)
     }
+
+    /// Whether the file system's clock had ticked since the last change, at this time.
+    pub(super) fn is_settled_at(&self, time: SystemTime) -> bool {
+        let (seconds, nanoseconds) = self.changed;
+        let lag = match nanoseconds {
+            0 => COARSE_CLOCK_LAG_MAX,
+            _ => CLOCK_LAG_MAX,
+        };
+        let changed = Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
+            + Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0));
+        let time = time.duration_since(SystemTime::UNIX_EPOCH);
+        time.is_ok_and(|time| changed + lag < time)
+    }
 }
 
 impl StampPolicy {
@@ -96,16 +110,7 @@ impl StampPolicy {
     }
 
     fn trusts(&self, stamp: &FileStamp) -> bool {
-        let (seconds, nanoseconds) = stamp.changed;
-        let lag = match nanoseconds {
-            0 => COARSE_CLOCK_LAG_MAX,
-            _ => CLOCK_LAG_MAX,
-        };
-        let changed = Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
-            + Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0));
-        let started = self.started.duration_since(SystemTime::UNIX_EPOCH);
-        started.is_ok_and(|started| changed + lag < started)
-            && !self.mapped_inodes.contains(&stamp.inode)
+        stamp.is_settled_at(self.started) && !self.mapped_inodes.contains(&stamp.inode)
     }
 }
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use rustix::fs::OFlags;
 use rustix::process::{FlockType, fcntl_getlk};
 use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::leases::{probe_lease, set_lease};
 
 use crate::files::attributes::has_extended_attributes;
 use crate::files::compound::{database_companions, journal_of_index};
@@ -110,34 +111,6 @@ pub(in crate::files) fn truncate_if_unchanged(
     truncated
 }
 
-/// Linux grants a write lease only on a file that has no other open descriptor, and a read lease
-/// only on one that nobody can write to.
 fn refuses_lease(file: &File, lease: impl Into<libc::c_int>) -> bool {
-    let leased = set_lease(file, lease).and_then(|()| set_lease(file, libc::F_UNLCK));
-    leased.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-}
-
-#[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "rustix has no interface to leases")]
-fn set_lease(file: &File, lease: impl Into<libc::c_int>) -> io::Result<()> {
-    use std::os::fd::AsRawFd;
-
-    /// The `libc` crate lacks this command.
-    const F_SETSIG: libc::c_int = 10;
-
-    let control = |command: libc::c_int, argument: libc::c_int| {
-        // SAFETY: The descriptor is open, and these commands take an integer.
-        match unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } {
-            -1 => Err(io::Error::last_os_error()),
-            _ => Ok(()),
-        }
-    };
-    // Opening a leased file signals the holder. SIGIO would kill it, whereas SIGURG is ignored.
-    control(F_SETSIG, libc::SIGURG)?;
-    control(libc::F_SETLEASE, lease.into())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn set_lease(_file: &File, _lease: impl Into<libc::c_int>) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
+    probe_lease(file, lease).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
