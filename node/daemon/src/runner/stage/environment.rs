@@ -3,29 +3,35 @@
 //!
 //! Invariant: the variant is chosen by what is installed, not by what the node advertises.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use swarm_executor::SandboxedProgram;
 use swarm_layers::{DiskQuota, UnpackedLayer, system_fingerprint};
 use swarm_protocol::reasons::DownloadContent;
 use swarm_protocol::workspace::WorkspaceManifest;
 use swarm_protocol::{
-    ENVIRONMENT_MANIFEST_BYTES_MAX, Environment, EnvironmentManifest, EnvironmentTarget, Event,
-    ExecutableName, Hash, codec,
+    BlobRef, ENVIRONMENT_MANIFEST_BYTES_MAX, Environment, EnvironmentManifest, EnvironmentTarget,
+    Event, ExecutableName, Hash, codec,
 };
 use swarm_store::{BlobError, BlobStore, DiskReservation};
+use tokio::sync::mpsc;
 
-use super::fetching::RequiredBlobs;
 use super::{StagePrepareError, StagePreparer};
 use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 
 /// How long a fingerprint is trusted. Computing it takes longer than a small job.
 const FINGERPRINT_TTL: Duration = Duration::from_secs(2);
+/// Smaller archives are fetched in groups of this size, which share their requests and syncs.
+const GROUP_BYTES_MIN: u64 = 16 << 20;
+/// How many groups are fetched at once. More would delay the unpacking of the first.
+const CONCURRENT_GROUPS_MAX: usize = 2;
 
 /// What the node knows and advertises about its installed software.
 #[derive(Default)]
@@ -175,33 +181,87 @@ impl StagePreparer {
         manifest: &EnvironmentManifest,
         sources: &BlobSources,
     ) -> Result<Vec<Arc<UnpackedLayer>>, StagePrepareError> {
-        let hashes: Vec<Hash> = manifest.layers.iter().map(|layer| layer.hash).collect();
+        let hashes = Vec::from_iter(manifest.layers.iter().map(|layer| layer.hash));
         let (cache, wanted) = (Arc::clone(&self.layers), hashes.clone());
         // These references keep the cached layers from being evicted while the others are fetched.
         let cached: Vec<_> =
-            blocking(move || wanted.into_iter().map(|hash| cache.get(hash)).collect()).await;
-        let mut required = RequiredBlobs::default();
-        let mut archive_bytes = 0u64;
-        let layers = manifest.layers.iter().zip(&cached);
-        for (layer, _) in layers.filter(|(_, it)| it.is_none()) {
-            required.add(layer.hash, &[]);
-            archive_bytes = archive_bytes.saturating_add(layer.len);
+            blocking(move || wanted.into_iter().filter_map(|it| cache.get(it)).collect()).await;
+        let mut layers = BTreeMap::from_iter(cached.into_iter().map(|it| (it.hash(), it)));
+        let mut missing = manifest.layers.clone();
+        missing.retain(|archive| !layers.contains_key(&archive.hash));
+        if !missing.is_empty() {
+            let unpacked = self.fetch_and_unpack(missing, sources).await?;
+            layers.extend(unpacked.into_iter().map(|it| (it.hash(), it)));
         }
-        if required.is_empty() {
-            return Ok(cached.into_iter().flatten().collect());
-        }
+        Ok(hashes.iter().map(|it| Arc::clone(&layers[it])).collect())
+    }
+
+    /// Unpacks the archives that have arrived while the others are fetched.
+    async fn fetch_and_unpack(
+        &self,
+        archives: Vec<BlobRef>,
+        sources: &BlobSources,
+    ) -> Result<Vec<Arc<UnpackedLayer>>, StagePrepareError> {
+        let required = archives.iter().map(|it| it.hash).collect();
+        let total_bytes = archives
+            .iter()
+            .map(|it| it.len)
+            .fold(0, u64::saturating_add);
         self.blobs
-            .check_capacity(archive_bytes)
+            .check_capacity(total_bytes)
             .map_err(BlobError::from)?;
-        let _listed = self.list_download(DownloadContent::Software, &required, Some(archive_bytes));
-        self.fetch_verified(required, sources).await?;
-        let archives = Vec::from_iter(hashes.iter().map(|it| (*it, self.blobs.path(*it))));
+        let _listed = self.list_download(DownloadContent::Software, &required, Some(total_bytes));
+        let (sender, mut arrivals) = mpsc::unbounded_channel();
+        let fetch = |group: Vec<Hash>| {
+            let sender = sender.clone();
+            async move {
+                let required = group.iter().copied().collect();
+                self.fetch_verified(required, sources).await?;
+                let _unpacking_has_failed = sender.send(group);
+                Ok::<_, StagePrepareError>(())
+            }
+        };
+        let fetches = Vec::from_iter(group_archives(archives).into_iter().map(fetch));
+        drop(sender);
+        let fetch_all = stream::iter(fetches).buffer_unordered(CONCURRENT_GROUPS_MAX);
+        let unpack_all = async {
+            let (mut layers, mut arrived) = (Vec::new(), Vec::new());
+            while arrivals.recv_many(&mut arrived, usize::MAX).await > 0 {
+                layers.extend(self.unpack(std::mem::take(&mut arrived).concat()).await?);
+            }
+            Ok(layers)
+        };
+        let ((), layers) = tokio::try_join!(fetch_all.try_collect(), unpack_all)?;
+        Ok(layers)
+    }
+
+    async fn unpack(
+        &self,
+        hashes: Vec<Hash>,
+    ) -> Result<Vec<Arc<UnpackedLayer>>, StagePrepareError> {
+        let archives = Vec::from_iter(hashes.into_iter().map(|it| (it, self.blobs.path(it))));
         let cache = Arc::clone(&self.layers);
         let guard = CancelOnDrop::default();
         let is_cancelled = Arc::clone(&guard.0);
         let unpack = move || cache.unpack(&archives, &|| is_cancelled.load(Ordering::Relaxed));
         Ok(blocking(unpack).await?)
     }
+}
+
+/// Puts the largest first, since one thread unpacks each while the rest arrive.
+fn group_archives(mut archives: Vec<BlobRef>) -> Vec<Vec<Hash>> {
+    archives.sort_by_key(|it| Reverse(it.len));
+    let mut group_bytes = 0_u64;
+    let groups = archives.split_inclusive(|archive| {
+        group_bytes = group_bytes.saturating_add(archive.len);
+        let is_full = group_bytes >= GROUP_BYTES_MIN;
+        if is_full {
+            group_bytes = 0;
+        }
+        is_full
+    });
+    let hashes = |group: &[BlobRef]| group.iter().map(|it| it.hash).collect();
+    groups.map(hashes).collect()
 }
 
 impl LayerDiskQuota {

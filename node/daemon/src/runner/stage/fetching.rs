@@ -30,9 +30,15 @@ pub(super) const CONCURRENT_REQUESTS_MAX: usize = 8;
 #[derive(Default)]
 pub(super) struct RequiredBlobs(BTreeMap<Hash, BTreeSet<NodeId>>);
 
+impl FromIterator<Hash> for RequiredBlobs {
+    fn from_iter<I: IntoIterator<Item = Hash>>(hashes: I) -> Self {
+        Self(hashes.into_iter().map(|it| (it, BTreeSet::new())).collect())
+    }
+}
+
 impl RequiredBlobs {
     pub(super) fn one(hash: Hash) -> Self {
-        Self(BTreeMap::from([(hash, BTreeSet::new())]))
+        Self::from_iter([hash])
     }
 
     pub(super) fn add(&mut self, hash: Hash, holders: &[NodeId]) {

@@ -86,8 +86,7 @@ impl StagePreparer {
             false => shared_files.define(WorkspaceProgram::Shell, &sandboxed),
         })
         .await?;
-        let mut required = RequiredBlobs::default();
-        files.blobs.iter().for_each(|hash| required.add(*hash, &[]));
+        let required = RequiredBlobs::from_iter(files.blobs.iter().copied());
         self.fetch_verified(required, &batch.into()).await?;
         Ok(PreparedWorkspace {
             definition,
