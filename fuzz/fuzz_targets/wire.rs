@@ -3,8 +3,11 @@
 //!
 //! Checks that nothing panics or overflows, accepted values round-trip through the codec, the core
 //! sends only messages that its peers can decode, and it can restart from its stored state.
+//!
+//! Other frames are taken for the compressed data or the outline of a blob.
 #![no_main]
 
+use std::io::{self, Cursor};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -19,13 +22,24 @@ use swarm_protocol::{
     Program, Query, ShardId, SignedJob, StageSpec, TaskArray, TaskIndexRange, Time,
     WasmModuleProgram, codec,
 };
+use swarm_transfer::{BlobOutline, GROUP_BYTES, GroupSearch, compress, decompress};
 
 /// Tags that select how a fuzzed frame is decoded. The harness signs a `JOB` payload with the
 /// sender's key after mutation, since a mutation would otherwise always invalidate the signature.
 const MESSAGE: u8 = 0;
 const GOSSIP: u8 = 1;
 const JOB: u8 = 2;
-const KIND_COUNT: u8 = 3;
+const COMPRESSED: u8 = 3;
+const OUTLINE: u8 = 4;
+const KIND_COUNT: u8 = 5;
+
+/// The length that compressed data must have.
+const UNCOMPRESSED_BYTES: usize = 20_000;
+/// The blob that an outline describes, and in which its groups are searched.
+static BLOB: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let rows = (0..).flat_map(|number: u32| format!("{},row\n", number % 999).into_bytes());
+    rows.take(3 * GROUP_BYTES as usize).collect()
+});
 
 static SCENARIO: LazyLock<RecordedFuzzScenario> = LazyLock::new(RecordedFuzzScenario::record);
 
@@ -61,6 +75,7 @@ impl RecordedFuzzScenario {
             }));
             events.extend((receiver == FuzzPeer::Target).then_some((now, event)));
         }
+        seeds.extend(transfer_seeds());
         Self {
             initial: closed
                 .cores
@@ -72,6 +87,7 @@ impl RecordedFuzzScenario {
     }
 
     fn attack(&self, input: &FuzzInput) {
+        input.frames.iter().for_each(check_transfer);
         let received: Vec<Event> = input.frames.iter().filter_map(event_of).collect();
         if received.is_empty() {
             return;
@@ -91,6 +107,41 @@ impl RecordedFuzzScenario {
             handle_and_check(&mut core, now, Event::Tick);
         }
         core.restarted();
+    }
+}
+
+fn transfer_seeds() -> [FuzzInput; 2] {
+    let frame = compress(&BLOB[..UNCOMPRESSED_BYTES]).expect("text shrinks");
+    let outline = BlobOutline::encode(vec![0; 128], Cursor::new(&*BLOB), BLOB.len() as u64);
+    let outline = outline.expect("the blob is in memory");
+    [(COMPRESSED, frame), (OUTLINE, outline)].map(|(kind, payload)| FuzzInput {
+        start: 0,
+        frames: vec![FuzzPeerFrame {
+            from: FuzzPeer::Trusted,
+            kind,
+            payload,
+        }],
+    })
+}
+
+/// Checks that a frame takes no more memory, and an outline no more candidates, than promised.
+fn check_transfer(FuzzPeerFrame { kind, payload, .. }: &FuzzPeerFrame) {
+    if kind % KIND_COUNT == COMPRESSED
+        && let Some(bytes) = decompress(payload, UNCOMPRESSED_BYTES)
+    {
+        assert_eq!([bytes.len(), bytes.capacity()], [UNCOMPRESSED_BYTES; 2]);
+    }
+    if kind % KIND_COUNT == OUTLINE
+        && let Some(outline) = BlobOutline::decode(payload.clone(), BLOB.len() as u64)
+    {
+        let mut candidates = 0;
+        let take_group = |group: usize, offset: u64| {
+            candidates += 1;
+            io::Result::Ok(offset == group as u64 * GROUP_BYTES)
+        };
+        let search = GroupSearch::new(Cursor::new(&*BLOB), &outline.anchors, |_| true);
+        search.run(take_group).expect("the blob is in memory");
+        assert!(candidates <= 3 * outline.anchors.len());
     }
 }
 
@@ -122,6 +173,7 @@ fn event_of(frame: &FuzzPeerFrame) -> Option<Event> {
             from,
             gossip: frame.decode::<Gossip>(GOSSIP_BYTES_MAX)?,
         },
+        COMPRESSED | OUTLINE => return None,
         _ => {
             let job = SignedJob::sign(&frame.decode(JOB_SPEC_BYTES_MAX)?, frame.from.key()).ok()?;
             Event::Received {

@@ -10,9 +10,10 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The workspace crates that each crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 20] = [
     ("swarm-protocol", &[]),
-    ("swarm-store", &["swarm-protocol"]),
+    ("swarm-transfer", &[]),
+    ("swarm-store", &["swarm-protocol", "swarm-transfer"]),
     ("swarm-layers", &["swarm-protocol"]),
     ("swarm-executor", &["swarm-protocol", "swarm-layers"]),
     ("swarm-api", &["swarm-protocol"]),
@@ -32,6 +33,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
         &[
             "swarm-protocol",
             "swarm-store",
+            "swarm-transfer",
             "swarm-layers",
             "swarm-executor",
             "swarm-api",

@@ -35,15 +35,18 @@ use std::thread;
 
 use parking_lot::{Mutex, MutexGuard};
 use swarm_protocol::Hash;
+use swarm_transfer::SKETCHED_BYTES_MIN;
 
 use crate::CrashPoint;
 use crate::file_system_sync::FileSystemSync;
 use crate::guard::{BlobGuard, BlobGuardTable};
 use crate::partial::{self, PartialBlob};
+use crate::similar::SimilarityIndex;
 use crate::source::VerifiedBlobReader;
 use crate::space::{DiskBudget, DiskQuota, DiskSpaceManager, FileSystemSpace, OutOfSpace};
 use crate::tree::{self, BlobMerkleTreeHasher, Outboard};
 use crate::verification_cache::BlobVerificationCache;
+use crate::writeback::write_back_early;
 
 /// Blob files are executable because they are hard-linked into tasks as inputs, and some inputs are
 /// programs.
@@ -77,6 +80,7 @@ struct BlobStoreInner {
     /// Downloads in progress, whose received chunk groups other nodes can already fetch.
     partial_blobs: Mutex<BTreeMap<Hash, Weak<partial::PartialBlobInner>>>,
     verification_cache: BlobVerificationCache,
+    similarity_index: SimilarityIndex,
     guards: BlobGuardTable,
     space: DiskQuota,
     failed: AtomicBool,
@@ -160,6 +164,7 @@ impl BlobStore {
             rename_lock: Mutex::default(),
             partial_blobs: Mutex::default(),
             verification_cache: BlobVerificationCache::default(),
+            similarity_index: SimilarityIndex::default(),
             guards: BlobGuardTable::default(),
             space: DiskQuota::new(root, used),
             failed: AtomicBool::new(false),
@@ -635,12 +640,16 @@ impl BlobStore {
     /// Renames a verified and synced file into place; the rename is durable once the directory is synced. An
     /// existing file of the same blob, whether identical or corrupt, is replaced.
     pub(crate) fn rename(&self, from: &Path, hash: Hash) -> Result<(), BlobError> {
-        let _rename_guard = self.lock_renames();
+        let rename_guard = self.lock_renames();
         self.record_use(hash);
         let written = fs::metadata(from);
         self.replace_file(from, &self.path(hash))?;
         if let Ok(written) = written {
             self.verification_cache().record_write(hash, &written);
+            drop(rename_guard);
+            if written.len() >= SKETCHED_BYTES_MIN {
+                self.index(hash);
+            }
         }
         Ok(())
     }
@@ -720,6 +729,10 @@ impl BlobStore {
         &self.inner.verification_cache
     }
 
+    pub(crate) fn similarity_index(&self) -> &SimilarityIndex {
+        &self.inner.similarity_index
+    }
+
     pub(crate) fn lock_renames(&self) -> MutexGuard<'_, ()> {
         self.inner.rename_lock.lock()
     }
@@ -739,12 +752,15 @@ pub struct BlobWriter {
 impl BlobWriter {
     /// Appends a chunk to the blob.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), BlobError> {
+        let start = self.len;
         self.len = self.len.saturating_add(chunk.len() as u64);
         if self.len > self.len_max {
             return Err(BlobError::TooLarge { max: self.len_max });
         }
         self.hasher.update(chunk);
-        self.temp.write(chunk)
+        self.temp.write(chunk)?;
+        write_back_early(&self.temp.file, start..self.len);
+        Ok(())
     }
 
     /// Stores the blob, and returns its hash and length.

@@ -18,12 +18,14 @@ mod memory;
 mod partial;
 mod reservation;
 mod rocks;
+mod similar;
 mod source;
 mod space;
 mod sweep;
 mod tree;
 mod verification_cache;
 mod wal_tail;
+mod writeback;
 mod writer;
 
 pub use blobs::{BlobError, BlobStore, BlobWriter, is_disk_full};
@@ -37,8 +39,9 @@ pub use reservation::DiskReservation;
 pub use rocks::{RocksStore, StoreOpenError};
 pub use source::VerifiedBlobReader;
 pub use space::{DiskBudget, DiskSpaceManager, FileSystemSpace, OutOfSpace};
+pub use swarm_transfer::GROUP_BYTES;
 pub use sweep::{BlobSweep, StoredBlobMetadata, SweepOutcome};
-pub use tree::{GROUP_BYTES, GroupRange, encoded_bytes, group_count};
+pub use tree::{GroupRange, encoded_bytes, group_count};
 pub use writer::{
     CommitCallback, DiskFullCallback, StoreWriteEnqueueError, StoreWriter, WRITER_QUEUE_MAX,
 };

@@ -28,6 +28,7 @@ use swarm_protocol::Hash;
 use crate::blobs::{BLOB_MODE, BlobError, BlobStore, is_disk_full};
 use crate::guard::BlobGuard;
 use crate::tree::{self, GroupRange, MerkleProofError};
+use crate::writeback::write_back_early;
 
 /// The subdirectory of the blob store that holds partial blobs.
 pub(crate) const PARTIAL_DIR: &str = "part";
@@ -159,6 +160,15 @@ impl PartialBlob {
         Arc::downgrade(&self.0)
     }
 
+    pub(crate) fn store(&self) -> &BlobStore {
+        &self.0.blobs
+    }
+
+    /// Returns the hash of the complete blob.
+    pub fn hash(&self) -> Hash {
+        self.0.hash
+    }
+
     /// Returns the length of the complete blob in bytes.
     pub fn len(&self) -> u64 {
         self.0.len
@@ -253,6 +263,7 @@ impl PartialBlobInner {
         for Leaf { offset, data } in leaves {
             file.write_all_at(&data, offset)
                 .map_err(|error| self.io_failure("write", error))?;
+            write_back_early(file, offset..offset + data.len() as u64);
         }
         let mut state = self.state.write();
         for Parent { node, pair } in parents {

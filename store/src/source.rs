@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use fixedbitset::FixedBitSet;
 use swarm_protocol::Hash;
+use swarm_transfer::GROUP_BYTES;
 
 use crate::blobs::{BlobError, BlobStore};
 use crate::guard::BlobGuard;
 use crate::partial::PartialBlobInner;
-use crate::tree::{self, GROUP_BYTES, GroupRange, MerkleProofError, Outboard, group_count};
+use crate::tree::{self, GroupRange, MerkleProofError, Outboard, group_count};
 
 /// A blob opened for verified reading. It is guarded, and stays readable even if its file is
 /// renamed.

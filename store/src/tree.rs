@@ -7,7 +7,6 @@
 //! See also: `bao-tree` defines the formats of trees and encoded chunk groups; `blobs` stores the
 //! trees.
 
-use std::fs::File;
 use std::io;
 use std::ops::Range;
 
@@ -20,10 +19,8 @@ use blake3::hazmat::{
     ChainingValue, HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root,
 };
 use swarm_protocol::Hash;
+use swarm_transfer::GROUP_BYTES;
 
-/// The size of a chunk group, the unit in which blobs are requested, verified and stored. A group
-/// adds 64 bytes to the hash tree and takes about 0.1 ms to verify.
-pub const GROUP_BYTES: u64 = 256 << 10;
 /// [`GROUP_BYTES`] as the base-2 logarithm of a number of 1 KiB BLAKE3 chunks.
 const GROUP_BLOCK_SIZE: BlockSize = BlockSize::from_chunk_log(8);
 const GROUP_CHUNKS: u64 = GROUP_BYTES / 1024;
@@ -72,7 +69,7 @@ impl From<EncodeError> for MerkleProofError {
 /// Encodes chunk groups with their proofs, verifying them in the process.
 pub(crate) fn encode(
     tree: &impl sync::Outboard,
-    data: &File,
+    data: &impl sync::ReadAt,
     groups: &GroupRange,
 ) -> Result<Vec<u8>, MerkleProofError> {
     let len = tree.tree().size();

@@ -86,6 +86,14 @@ def test_both_versions_finish_jobs_together(
         job_id = submitter.succeed("swarm -o id submit job.toml").stdout.strip()
         collector.succeed(f"swarm wait {job_id}")
         assert collector.succeed(f"swarm logs {job_id}/join").stdout == "aa\nbb\n"
+
+        # Small blobs travel in batches. A large one is compressed, or taken from its
+        # earlier version, only between nodes that both can.
+        submitter.succeed("seq 1000000 > table; seq 50000 | split --lines=1000 - part")
+        for edit in ["true", "echo row >> table"]:
+            checksums = submitter.succeed(f"{edit}; cksum table part*").stdout
+            run = f"swarm run -k --where 'node = {second}' cksum ::: table part*"
+            assert submitter.succeed(run).stdout == checksums
         cluster.check_alive()
 
 

@@ -8,13 +8,15 @@
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "rustix lacks `mallopt`")]
 pub(super) fn limit_retained_memory() {
-    /// Above the size of the buffers for blobs and messages, which are allocated often.
-    const THRESHOLD_BYTES: libc::c_int = 512 << 10;
+    /// Above the size of a response with chunk groups and their proof, which is allocated often.
+    const MMAP_THRESHOLD_BYTES: libc::c_int = 3 << 19;
+    /// A transfer frees a few of those at a time, and needs them again at once.
+    const TRIM_THRESHOLD_BYTES: libc::c_int = 4 * MMAP_THRESHOLD_BYTES;
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     for (parameter, value) in [
-        (libc::M_MMAP_THRESHOLD, THRESHOLD_BYTES),
-        (libc::M_TRIM_THRESHOLD, THRESHOLD_BYTES),
+        (libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES),
+        (libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
         (
             libc::M_ARENA_MAX,
             cores.try_into().unwrap_or(libc::c_int::MAX),

@@ -77,6 +77,10 @@ impl BlobSourceCandidates {
         }
     }
 
+    pub(super) const fn origin(&self) -> Option<NodeId> {
+        self.origin
+    }
+
     pub(super) fn is_origin(&self, node: NodeId) -> bool {
         self.origin == Some(node)
     }

@@ -17,7 +17,7 @@
 //! - A fetch that nothing waits for stops.
 //!
 //! See also: `candidates` selects the source nodes; `plan` assigns groups to sources; `transfer`
-//! requests and stores them.
+//! requests and stores them; `delta` copies those that this node has in other blobs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::candidates::{BlobSourceAnswer, BlobSourceCandidates};
+use super::delta::copy_from_similar_blobs;
 use super::plan::SessionId;
 use super::requesters::BlobRequesters;
 use super::transfer::SharedBlobDownloadState;
@@ -365,6 +366,7 @@ impl ActiveBlobDownload {
         let proof = self.download.is_none().then_some(ChunkRequestOptions {
             priority,
             may_withhold: self.candidates.is_origin(node) && !self.was_proof_withheld,
+            may_compress: true,
         });
         self.tasks.spawn(async move {
             open_session(&network, node, hash, session_id, proof, bytes).await
@@ -576,7 +578,12 @@ impl ActiveBlobDownload {
                         .plan
                         .lock()
                         .mark_received(&(group_count(len) - 1..group_count(len))),
-                    None => self.start_download(arriving),
+                    None => {
+                        let has_whole_blob = session.available().is_none();
+                        self.reuse_similar_blobs(node, has_whole_blob, &arriving)
+                            .await?;
+                        self.start_download(arriving);
+                    }
                 }
                 self.on_session_opened(node, session_id, session, Some(elapsed));
             }
@@ -588,6 +595,25 @@ impl ActiveBlobDownload {
                 self.on_session_ended(node, session_id, Err(PeerTransferError::Corrupt))
             }
             Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Copies what this node has of a new download, before any session requests it.
+    async fn reuse_similar_blobs(
+        &mut self,
+        node: NodeId,
+        has_whole_blob: bool,
+        arriving: &PartialBlob,
+    ) -> Result<(), BlobError> {
+        let is_linked = |node: &NodeId| self.context.linked.borrow().contains(node);
+        let complete_source = match has_whole_blob {
+            true => Some(node),
+            false => self.candidates.origin().filter(is_linked),
+        };
+        if let Some(source) = complete_source {
+            copy_from_similar_blobs(&self.context, source, arriving, &self.requesters).await?;
+            self.last_activity.1 = Instant::now();
         }
         Ok(())
     }
@@ -607,6 +633,7 @@ const fn answer_of(error: &PeerTransferError) -> BlobSourceAnswer {
     match error {
         PeerTransferError::Busy { .. } => BlobSourceAnswer::Found,
         PeerTransferError::NotFound
+        | PeerTransferError::UnknownRequest
         | PeerTransferError::MissingGroups
         | PeerTransferError::Corrupt
         | PeerTransferError::Oversized => BlobSourceAnswer::NotFound,

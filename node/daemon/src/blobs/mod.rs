@@ -19,6 +19,7 @@
 mod batch;
 mod candidates;
 pub(crate) mod collector;
+mod delta;
 mod fetch;
 mod list;
 mod list_memory;
@@ -141,6 +142,12 @@ impl BlobFetcher {
         network: Network,
         linked: watch::Receiver<Vec<NodeId>>,
     ) -> (Self, BlobAnnouncer) {
+        let stored = blobs.clone();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = stored.index_earlier_blobs() {
+                tracing::debug!(%error, "failed to list stored blobs");
+            }
+        });
         let (arrivals, provider) = BlobAnnouncer::new(blobs.clone(), network.clone());
         let (fetches, lists) = Default::default();
         (

@@ -60,6 +60,38 @@ async fn each_source_serves_part_of_the_blob() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn text_is_compressed_in_large_blobs_and_in_batches() {
+    let [source, downloader] = connected_nodes(NonZeroU64::new(1 << 30)).await;
+    let rows = (0..200_000).map(|number| format!("{number},a row of the table\n"));
+    let table = String::from_iter(rows).into_bytes();
+    for contents in [vec![&table[..]], table.chunks(20_000).collect()] {
+        let before = downloader.received();
+        let hashes = source.node.blobs.put_all(contents).unwrap();
+        downloader.fetch_sparing(&source, hashes.clone(), &[]).await;
+        let read = |hash| downloader.node.blobs.read(hash, u64::MAX).unwrap();
+        assert!(hashes.into_iter().flat_map(read).eq(table.iter().copied()));
+        let received = downloader.received() - before;
+        assert!(received < table.len() as u64 / 4, "{received}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edited_blob_costs_its_changed_groups_and_its_last() {
+    let [source, downloader] = connected_nodes(None).await;
+    let old = random_bytes(8 << 20);
+    downloader.node.blobs.put(&old).unwrap();
+    let (start, end) = old.split_at(3_000_000);
+    for new in [[start, end, b"row"].concat(), [start, b"row", end].concat()] {
+        let before = downloader.received();
+        let hash = source.node.blobs.put(&new).unwrap();
+        downloader.fetch_sparing(&source, vec![hash], &[]).await;
+        assert!(downloader.node.blobs.read(hash, u64::MAX).unwrap() == new);
+        let received = downloader.received() - before;
+        assert!(received < 2 * GROUP_BYTES, "{received}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn concurrent_requests_share_one_fetch() {
     let bytes = random_bytes(4 << 20);
     let downloader = BlobFetcherFixture::new(NetworkTestNodeBuilder::listening_on(TCP), 1).await;
@@ -116,8 +148,8 @@ async fn batch_fetch_gets_small_blobs_and_skips_large_or_missing_ones() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_falls_back_to_other_sources_on_any_fault() {
     use FaultyPeerMode::{
-        ClaimsAll, ClaimsHugeLength, FlipsBits, FlipsBitsLater, LiesAboutLength, SendsTooMuch,
-        StallsLater,
+        ClaimsAll, ClaimsHugeFrame, ClaimsHugeLength, FlipsBits, FlipsBitsLater, LiesAboutLength,
+        SendsCompressionBomb, SendsTooMuch, StallsLater, TruncatesFrame,
     };
     for len in [100_000, 6 << 20] {
         for fault in [
@@ -128,6 +160,9 @@ async fn fetch_falls_back_to_other_sources_on_any_fault() {
             SendsTooMuch,
             StallsLater,
             ClaimsAll,
+            ClaimsHugeFrame,
+            SendsCompressionBomb,
+            TruncatesFrame,
         ] {
             let bytes = random_bytes(len);
             let faulty = FaultyPeer::start(9, fault, &bytes).await;
@@ -166,10 +201,11 @@ async fn fetch_falls_back_to_other_sources_on_any_fault() {
             // A small blob may arrive before the faulty peer is contacted.
             match fault {
                 _ if len < 1 << 20 => {}
-                FlipsBits | FlipsBitsLater | LiesAboutLength => {
+                FlipsBits | FlipsBitsLater | LiesAboutLength | SendsCompressionBomb
+                | TruncatesFrame => {
                     assert_eq!(wrong, 1, "{fault:?} {counts:?}")
                 }
-                ClaimsHugeLength => assert_eq!(over, 1, "{counts:?}"),
+                ClaimsHugeLength | ClaimsHugeFrame => assert_eq!(over, 1, "{counts:?}"),
                 SendsTooMuch => assert_eq!(wrong + over, 1, "{counts:?}"),
                 ClaimsAll => assert!(lacking > 0, "{counts:?}"),
                 StallsLater | FaultyPeerMode::StallsAtOnce => {}
@@ -539,7 +575,10 @@ async fn origin_sends_each_blob_about_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn small_blobs_come_from_the_origin_only_if_the_holder_lacks_them() {
     let [origin, holder, downloader] = connected_nodes(None).await;
-    let contents: Vec<Vec<u8>> = (0..100_u8).map(|it| vec![it; 1000]).collect();
+    let contents: Vec<Vec<u8>> = random_bytes(100_000)
+        .chunks(1000)
+        .map(<[u8]>::to_vec)
+        .collect();
     let store = |node: &BlobFetcherFixture, contents: &[Vec<u8>]| {
         node.node
             .blobs

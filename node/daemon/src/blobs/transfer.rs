@@ -128,6 +128,7 @@ impl SharedBlobDownloadState {
             let options = ChunkRequestOptions {
                 priority,
                 may_withhold: self.plan.lock().may_withhold(session_id),
+                may_compress: true,
             };
             session.request_groups(groups, options).await?;
         }

@@ -119,6 +119,11 @@ impl ControlStreamSendQueue {
             .await
     }
 
+    /// See [`BlobSendWindow::is_fast`].
+    pub(super) fn is_fast(&self) -> bool {
+        self.shared.window.is_fast()
+    }
+
     /// When bytes last arrived from the peer.
     pub(super) fn activity(&self) -> &PeerLastHeardTimes {
         &self.shared.activity

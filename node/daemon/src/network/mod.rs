@@ -81,6 +81,7 @@ use swarm_protocol::{
     BlobFetchPriority, BlobRef, Gossip, Hash, Message, NodeId, StoreWrite, codec,
 };
 use swarm_store::BlobStore;
+use swarm_transfer::{BlobOutline, BlobSketch};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -110,7 +111,7 @@ use crate::recent_runs::TaskTimelineQuery;
 use activity::PeerActivityTracker;
 use addresses::{dialable, peer_of};
 use behaviour::Libp2pProtocolNames;
-use blobs::{BandwidthLimiter, BlobUploader};
+use blobs::{BandwidthLimiter, BatchRequest, BlobUploader};
 use clones::{PeerProcessByConnection, ProcessInstanceId};
 use dialer::Dialer;
 use driver::{BulkStream, NetworkDriver, NetworkDriverCommand};
@@ -569,15 +570,34 @@ impl Network {
         hashes: &[Hash],
         priority: BlobFetchPriority,
     ) -> Result<Vec<Option<Vec<u8>>>, PeerTransferError> {
+        let send = async |request| {
+            let (stream, _guard) = self.open_stream(from).await?;
+            let limit = self.downloads.for_peer(from);
+            blobs::request_batch(stream, request, limit, &self.counters).await
+        };
+        let request = BatchRequest::new(hashes.to_vec(), priority);
+        match send(request.clone()).await {
+            Err(PeerTransferError::UnknownRequest) => send(request.uncompressed()).await,
+            received => received,
+        }
+    }
+
+    /// Requests the sketch of a blob. Returns `None` if the peer cannot provide it.
+    pub(crate) async fn fetch_sketch(&self, from: NodeId, hash: Hash) -> Option<BlobSketch> {
+        match self.call(from, &PeerRequest::BlobSketch(hash)).await {
+            Ok(PeerResponseFrame::BlobSketch(features)) => features.map(BlobSketch),
+            _ => None,
+        }
+    }
+
+    /// Requests the outline of a blob whose length is proven.
+    pub(crate) async fn fetch_outline(
+        &self,
+        from: NodeId,
+        blob: BlobRef,
+    ) -> Result<BlobOutline, PeerTransferError> {
         let (stream, _guard) = self.open_stream(from).await?;
-        blobs::request_batch(
-            stream,
-            hashes,
-            priority,
-            self.downloads.for_peer(from),
-            &self.counters,
-        )
-        .await
+        blobs::request_outline(stream, blob, &self.counters).await
     }
 
     /// Waits until this node's immediate downloads pause, but at most for [`TRICKLE_INTERVAL`].
@@ -738,8 +758,8 @@ impl Network {
         node: NodeId,
         request: &PeerRequest,
     ) -> Result<PeerResponseFrame, PeerTransferError> {
-        let (stream, _guard) = self.open_stream(node).await?;
-        rpc::call(stream, request).await
+        let (mut stream, _guard) = self.open_stream(node).await?;
+        rpc::call(&mut stream, request).await
     }
 
     async fn open_stream(&self, node: NodeId) -> Result<BulkStream, PeerTransferError> {

@@ -49,6 +49,12 @@ impl PeerStream {
         self.stream
     }
 
+    /// Whether the link has ever carried blobs about as fast as they can be compressed.
+    pub(super) fn is_link_fast(&self) -> bool {
+        let outbox = self.outboxes.get(self.peer);
+        outbox.is_some_and(|outbox| outbox.is_fast())
+    }
+
     /// Reads into `buffer` and returns the number of bytes read, which is 0 at the end of the
     /// stream.
     pub(super) async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, PeerTransferError> {

@@ -13,6 +13,7 @@
 //! See also: `blobs` continues a blob transfer after the request; [`LiveTaskOutputRegistry`] has
 //! the output of tasks; `collector` manages the pins.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::addresses::peer_of;
-use super::blobs::{BlobUploader, PeerTransferError, serve, serve_batch};
+use super::blobs::{
+    BatchRequest, BlobUploader, PeerTransferError, serve, serve_batch, serve_outline,
+};
 use super::driver::NetworkDriverCommand;
 use super::gate::PeerAdmissionGate;
 use super::peer_stream::PeerStream;
@@ -53,7 +56,7 @@ const TRUSTED_REQUESTS_MAX: usize = 384;
 pub(super) const VOLUNTEER_REQUESTS_MAX: usize = 128;
 /// The maximum size of a request or response frame. The largest is a list of task runs, at about
 /// 160 bytes each.
-const FRAME_BYTES_MAX: usize = 1 << 20;
+pub(super) const FRAME_BYTES_MAX: usize = 1 << 20;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request from one node to another.
@@ -78,6 +81,16 @@ pub(super) enum PeerRequest {
     Blobs(Vec<Hash>),
     /// Like [`Self::Blobs`], but yields to uploads that something waits for.
     BackgroundBlobs(Vec<Hash>),
+    /// Like [`Self::Blobs`] or [`Self::BackgroundBlobs`], which version 0.2.0 sends, but the
+    /// response may also have [`PeerResponseFrame::CompressedBlobs`].
+    CompressibleBlobs {
+        hashes: Vec<Hash>,
+        priority: BlobFetchPriority,
+    },
+    /// Requests the features by which blobs that are similar to this one are found.
+    BlobSketch(Hash),
+    /// Requests what it takes to find a blob's chunk groups in a similar one.
+    BlobOutline(Hash),
     /// Queries which of these blobs the peer has, and their lengths.
     BlobLengths(Vec<Hash>),
     /// Tells the peer that the sender forwards this stream to another process with the peer's own
@@ -113,6 +126,13 @@ pub(super) enum PeerResponseFrame {
     Pins(Vec<bool>),
     /// A blob's content, or `None` if it is missing or too large for a batch.
     Blob(Option<ByteBuf>),
+    /// Stands for several [`Self::Blob`]s, whose contents are compressed together.
+    CompressedBlobs {
+        lengths: Vec<Option<u32>>,
+        frame: ByteBuf,
+    },
+    BlobSketch(Option<[u64; 3]>),
+    OutlineFollows,
     /// For each requested blob, its length in bytes, or `None` if it is missing.
     BlobLengths(Vec<Option<u64>>),
     /// The responding node now accepts the invitation.
@@ -178,12 +198,12 @@ where
 
 /// Sends a request on a newly opened stream, and waits for a single-frame response.
 pub(super) async fn call(
-    mut stream: PeerStream,
+    stream: &mut PeerStream,
     request: &PeerRequest,
 ) -> Result<PeerResponseFrame, PeerTransferError> {
-    write_frame(&mut stream, request).await?;
+    write_frame(stream, request).await?;
     loop {
-        match read_frame(&mut stream).await? {
+        match read_frame(stream).await? {
             Some(Ok(PeerResponseFrame::Wait)) => {}
             Some(reply) => return reply.map_err(|_| PeerTransferError::Corrupt),
             None => {
@@ -191,6 +211,20 @@ pub(super) async fn call(
                     std::io::ErrorKind::UnexpectedEof.into(),
                 ));
             }
+        }
+    }
+}
+
+/// Sends [`PeerResponseFrame::Wait`] until a response is ready.
+pub(super) async fn keep_alive_until<T>(
+    stream: &mut PeerStream,
+    response: impl Future<Output = T>,
+) -> Result<T, PeerTransferError> {
+    let mut response = pin!(response);
+    loop {
+        match timeout(KEEPALIVE_INTERVAL, &mut response).await {
+            Ok(response) => return Ok(response),
+            Err(_) => write_frame(stream, &PeerResponseFrame::Wait).await?,
         }
     }
 }
@@ -343,12 +377,22 @@ impl PeerRequestHandler {
                 return serve(&mut stream, peer, hash, uploads).await;
             }
             Some(Ok(PeerRequest::Blobs(hashes))) => {
-                let priority = BlobFetchPriority::Immediate;
-                return serve_batch(&mut stream, peer, hashes, priority, uploads).await;
+                let request = BatchRequest::new(hashes, BlobFetchPriority::Immediate);
+                return serve_batch(&mut stream, peer, request.uncompressed(), uploads).await;
             }
             Some(Ok(PeerRequest::BackgroundBlobs(hashes))) => {
-                let priority = BlobFetchPriority::Background;
-                return serve_batch(&mut stream, peer, hashes, priority, uploads).await;
+                let request = BatchRequest::new(hashes, BlobFetchPriority::Background);
+                return serve_batch(&mut stream, peer, request.uncompressed(), uploads).await;
+            }
+            Some(Ok(PeerRequest::CompressibleBlobs { hashes, priority })) => {
+                let request = BatchRequest::new(hashes, priority);
+                return serve_batch(&mut stream, peer, request, uploads).await;
+            }
+            Some(Ok(PeerRequest::BlobSketch(hash))) if is_trusted => {
+                PeerResponseFrame::BlobSketch(uploads.sketch(hash).await.map(|it| it.0))
+            }
+            Some(Ok(PeerRequest::BlobOutline(hash))) if is_trusted => {
+                return serve_outline(&mut stream, peer, hash, uploads).await;
             }
             Some(Ok(PeerRequest::BlobLengths(hashes)))
                 if is_trusted && hashes.len() <= LENGTH_REQUEST_BLOBS_MAX =>
@@ -370,8 +414,7 @@ impl PeerRequestHandler {
         stream.close().await
     }
 
-    /// Forwards a pin request to the blob collector, and sends [`PeerResponseFrame::Wait`]
-    /// keep-alives to the peer until the result is ready.
+    /// Forwards a pin request to the blob collector.
     async fn handle_pin_request(
         &self,
         stream: &mut PeerStream,
@@ -382,7 +425,7 @@ impl PeerRequestHandler {
         if blobs.len() > PIN_REQUEST_BLOBS_MAX {
             return Err(PeerTransferError::Oversized);
         }
-        let (reply, mut result) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         // If no blob collector is running, the reply channel is dropped and the wait below fails.
         let _ignored = self
             .pins
@@ -393,11 +436,7 @@ impl PeerRequestHandler {
                 reply,
             })
             .await;
-        loop {
-            match timeout(KEEPALIVE_INTERVAL, &mut result).await {
-                Ok(pinned) => return pinned.map_err(|_| PeerTransferError::MissingGroups),
-                Err(_) => write_frame(stream, &PeerResponseFrame::Wait).await?,
-            }
-        }
+        let pinned = keep_alive_until(stream, result).await?;
+        pinned.map_err(|_| PeerTransferError::MissingGroups)
     }
 }

@@ -35,6 +35,10 @@ const WINDOW_BYTES_MAX: u64 = 32 << 20;
 /// The number of probes sent per window of data, so that the window reopens before the connection
 /// goes idle.
 const PROBES_PER_WINDOW: u64 = 4;
+/// On a link with this rate, as Gigabit Ethernet has, compression would hold up a slow CPU.
+const FAST_BYTES_PER_SECOND: f64 = 60e6;
+/// The rate is measured over this much data, which is more than a burst.
+const RATE_SAMPLE_BYTES: u64 = 2 << 20;
 
 /// Delay-based flow control for the blob data sent to one peer.
 #[derive(Debug)]
@@ -61,6 +65,9 @@ struct SendWindowState {
     /// The minimum observed round-trip time. `None` before the first echo and after the link has
     /// closed.
     base_rtt: Option<Duration>,
+    /// The probe from which the next rate is measured: its position, and when it was sent.
+    rate_sample_start: (u64, Instant),
+    is_fast: bool,
 }
 
 #[derive(Debug)]
@@ -96,6 +103,11 @@ impl BlobSendWindow {
         }
     }
 
+    /// Whether the link has ever delivered [`FAST_BYTES_PER_SECOND`].
+    pub(super) fn is_fast(&self) -> bool {
+        self.state.lock().is_fast
+    }
+
     /// The peer echoed the oldest probe.
     pub(super) fn on_echo(&self) {
         self.state.lock().on_echo(Instant::now());
@@ -124,6 +136,8 @@ impl SendWindowState {
             delivered: 0,
             probes,
             base_rtt: None,
+            rate_sample_start: (0, now),
+            is_fast: false,
         }
     }
 
@@ -174,6 +188,7 @@ impl SendWindowState {
         let base_rtt = self.base_rtt.map_or(rtt, |shortest| shortest.min(rtt));
         self.base_rtt = Some(base_rtt);
         self.delivered = probe.position;
+        self.sample_rate(&probe, now);
 
         let target_rtt = base_rtt + DELAY_TARGET;
         let delivered_within_target =
@@ -188,6 +203,17 @@ impl SendWindowState {
         };
         self.size = size.min(WINDOW_BYTES_MAX);
     }
+
+    /// A sample lasts from the sending of its first byte to the echo for its last. Pauses and
+    /// delayed echoes therefore only make a link seem slower than it is.
+    fn sample_rate(&mut self, echoed: &RttProbe, now: Instant) {
+        let (position, sent_at) = self.rate_sample_start;
+        let bytes = echoed.position - position;
+        if bytes >= RATE_SAMPLE_BYTES.max(2 * echoed.in_flight) {
+            self.is_fast |= bytes as f64 >= FAST_BYTES_PER_SECOND * (now - sent_at).as_secs_f64();
+            self.rate_sample_start = (echoed.position, echoed.sent_at);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -200,8 +226,9 @@ mod tests {
     fn uploads_fill_a_link_of_any_speed_and_keep_its_queue_short() {
         for (megabits, rtt_ms) in [(2, 1), (4, 1), (4, 200), (20, 20), (1000, 1), (1000, 100)] {
             let bytes_per_second = f64::from(megabits) * 125_000.0;
-            let (throughput, delay) =
+            let (throughput, delay, is_fast) =
                 simulate_upload(bytes_per_second, Duration::from_millis(rtt_ms));
+            assert_eq!(is_fast, megabits == 1000, "{megabits} Mbit/s, {rtt_ms} ms");
             assert!(
                 throughput > 0.9 * bytes_per_second,
                 "{megabits} Mbit/s, {rtt_ms} ms: {throughput} bytes a second"
@@ -234,8 +261,8 @@ mod tests {
     }
 
     /// Simulates a 20 s upload into an unbounded queue. Returns the throughput in bytes per second,
-    /// and the longest queueing delay after the first 5 s.
-    fn simulate_upload(bytes_per_second: f64, rtt: Duration) -> (f64, Duration) {
+    /// the longest queueing delay after the first 5 s, and whether the link counts as fast.
+    fn simulate_upload(bytes_per_second: f64, rtt: Duration) -> (f64, Duration, bool) {
         let started_at = Instant::now();
         let mut window = SendWindowState::new(started_at);
         let mut echoes = VecDeque::from([started_at + rtt]);
@@ -260,6 +287,6 @@ mod tests {
                 delay_max = delay_max.max(queue_empty_at - now);
             }
         }
-        (window.delivered as f64 / 20.0, delay_max)
+        (window.delivered as f64 / 20.0, delay_max, window.is_fast)
     }
 }

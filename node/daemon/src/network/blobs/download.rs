@@ -15,9 +15,10 @@ use tokio::time::Instant;
 use super::limits::TransferLimiter;
 use super::{
     AVAILABLE_ALL, AVAILABLE_PARTIAL, AvailableGroups, BUSY, ChunkRequestOptions, FOUND,
-    GROUPS_DEFERRED, GROUPS_FOLLOW, GROUPS_MISSING, GROUPS_WITHHELD, LAST_GROUP, NOT_FOUND,
-    PeerTransferError, SUGGESTED_SOURCES_MAX, bitmap_bytes, from_bits,
+    GROUPS_COMPRESSED, GROUPS_DEFERRED, GROUPS_FOLLOW, GROUPS_MISSING, GROUPS_WITHHELD, LAST_GROUP,
+    NOT_FOUND, PeerTransferError, SUGGESTED_SOURCES_MAX, bitmap_bytes, from_bits,
 };
+use crate::blocking::blocking;
 use crate::network::NetworkCounters;
 use crate::network::links::TransferGuard;
 use crate::network::peer_stream::PeerStream;
@@ -39,7 +40,7 @@ pub(crate) struct DownloadSession {
     pending: VecDeque<SentChunkRequest>,
     /// The options that the peer applies to the next request.
     options: ChunkRequestOptions,
-    /// Bytes that the rate limiter granted for requests which the peer then declined.
+    /// Bytes that the rate limiter granted for data which the peer then declined or compressed.
     unused_allowance_bytes: usize,
     /// Other nodes that the peer has suggested as sources since the last
     /// [`Self::take_suggested_sources`].
@@ -220,6 +221,10 @@ impl DownloadSession {
                 let encoded = self.read_data(response_bytes, options.priority).await?;
                 return Ok(ChunkResponse::Data(groups, encoded));
             }
+            GROUPS_COMPRESSED if options.may_compress => {
+                let encoded = self.read_compressed(response_bytes, options.priority);
+                return Ok(ChunkResponse::Data(groups, encoded.await?));
+            }
             GROUPS_DEFERRED if options.priority == BlobFetchPriority::Background => {
                 ChunkResponse::Deferred(groups)
             }
@@ -229,6 +234,21 @@ impl DownloadSession {
         };
         self.unused_allowance_bytes = self.unused_allowance_bytes.saturating_add(response_bytes);
         Ok(declined)
+    }
+
+    /// Reads a frame that must decompress to `len` bytes.
+    async fn read_compressed(
+        &mut self,
+        len: usize,
+        priority: BlobFetchPriority,
+    ) -> Result<Vec<u8>, PeerTransferError> {
+        let frame_len = u32::from_be_bytes(read(&mut self.stream).await?) as usize;
+        let saved_bytes = len.checked_sub(frame_len);
+        let saved_bytes = saved_bytes.ok_or(PeerTransferError::Oversized)?;
+        self.unused_allowance_bytes = self.unused_allowance_bytes.saturating_add(saved_bytes);
+        let frame = self.read_data(frame_len, priority).await?;
+        let encoded = blocking(move || swarm_transfer::decompress(&frame, len)).await;
+        encoded.ok_or(PeerTransferError::Corrupt)
     }
 
     async fn read_data(

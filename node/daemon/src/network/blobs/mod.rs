@@ -14,7 +14,7 @@
 //! trusting them.
 //!
 //! The options ([`ChunkRequestOptions`]) allow the source to decline a request, with a status but
-//! no data.
+//! no data, and to compress the data.
 //!
 //! Invariants:
 //! - Data is verified against its hash before it is stored or sent.
@@ -23,8 +23,8 @@
 //!   downloaders are referred to earlier ones immediately, so a popular blob spreads along a tree.
 //!
 //! `download` and `uploads` implement the two sides, `downloaders` remembers what was sent to whom,
-//! `batch` transfers many small blobs at once, `limits` enforces bandwidth limits, and `priority`
-//! makes background transfers yield.
+//! `batch` transfers many small blobs at once, `outline` lets a downloader reuse similar blobs,
+//! `limits` enforces bandwidth limits, and `priority` makes background transfers yield.
 //!
 //! See also: `crate::blobs` decides which groups to fetch from which node.
 
@@ -32,6 +32,7 @@ mod batch;
 mod download;
 mod downloaders;
 mod limits;
+mod outline;
 mod priority;
 mod uploads;
 
@@ -41,10 +42,11 @@ use swarm_protocol::BlobFetchPriority;
 use super::driver::OPEN_TIMEOUT;
 
 pub(crate) use batch::BATCH_BLOBS_MAX;
-pub(super) use batch::{request_batch, serve_batch};
+pub(super) use batch::{BatchRequest, request_batch, serve_batch};
 pub(crate) use download::{ChunkResponse, DownloadSession};
 pub(super) use limits::BandwidthLimiter;
 pub use limits::BandwidthLimits;
+pub(super) use outline::{request_outline, serve_outline};
 pub(crate) use priority::{TRICKLE_INTERVAL, YIELD_INTERVAL};
 pub(super) use uploads::{BlobUploader, serve};
 
@@ -78,10 +80,13 @@ const GROUPS_MISSING: u8 = 1;
 const GROUPS_DEFERRED: u8 = 2;
 /// Response status: the source has recently sent these chunk groups to the nodes that it suggests.
 const GROUPS_WITHHELD: u8 = 3;
+/// Response status: the groups follow as a Zstandard frame, after its length (4 bytes).
+const GROUPS_COMPRESSED: u8 = 4;
 
 /// The flags of [`ChunkRequestOptions`].
 const OPTION_BACKGROUND: u32 = 1;
 const OPTION_MAY_WITHHOLD: u32 = 2;
+const OPTION_MAY_COMPRESS: u32 = 4;
 
 /// A sentinel index that requests the last chunk group, which proves the blob's length.
 const LAST_GROUP: u32 = u32::MAX;
@@ -89,14 +94,15 @@ const LAST_GROUP: u32 = u32::MAX;
 /// The chunk groups of a blob that a node has. `None` means all of them.
 pub(crate) type AvailableGroups = Option<FixedBitSet>;
 
-/// The conditions under which a source may decline a request for chunk groups. By default there are
-/// none.
+/// How a source may answer a request for chunk groups. By default it sends them as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkRequestOptions {
     /// The source defers a background request while it uploads to an immediate one.
     pub(crate) priority: BlobFetchPriority,
     /// Whether the source should withhold groups that it has recently sent to other nodes.
     pub(crate) may_withhold: bool,
+    /// Whether the source may answer with [`GROUPS_COMPRESSED`].
+    pub(crate) may_compress: bool,
 }
 
 impl Default for ChunkRequestOptions {
@@ -114,6 +120,7 @@ impl ChunkRequestOptions {
                 _ => BlobFetchPriority::Background,
             },
             may_withhold: flags & OPTION_MAY_WITHHOLD != 0,
+            may_compress: flags & OPTION_MAY_COMPRESS != 0,
         }
     }
 
@@ -122,10 +129,9 @@ impl ChunkRequestOptions {
             BlobFetchPriority::Immediate => 0,
             BlobFetchPriority::Background => OPTION_BACKGROUND,
         };
-        match self.may_withhold {
-            true => priority | OPTION_MAY_WITHHOLD,
-            false => priority,
-        }
+        priority
+            | (self.may_withhold as u32 * OPTION_MAY_WITHHOLD)
+            | (self.may_compress as u32 * OPTION_MAY_COMPRESS)
     }
 }
 
@@ -141,6 +147,9 @@ pub(crate) enum PeerTransferError {
     OpenTimeout,
     #[error("the peer does not have the requested data")]
     NotFound,
+    /// The peer has an older version.
+    #[error("the peer does not know the request")]
+    UnknownRequest,
     /// The peer is at its upload limit. Try the suggested sources, or retry later.
     #[error("the peer is busy")]
     Busy {

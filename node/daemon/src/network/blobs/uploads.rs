@@ -13,15 +13,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
 use swarm_store::{BlobStore, GroupRange, VerifiedBlobReader, group_count};
+use swarm_transfer::BlobSketch;
 use tokio::time::Instant;
 
 use super::downloaders::RecentDownloaders;
 use super::limits::TransferLimiter;
 use super::{
     AVAILABLE_ALL, AVAILABLE_PARTIAL, BUSY, BandwidthLimiter, BandwidthLimits, ChunkRequestOptions,
-    FOUND, GROUPS_DEFERRED, GROUPS_FOLLOW, GROUPS_MISSING, GROUPS_WITHHELD, LAST_GROUP, NOT_FOUND,
-    PeerTransferError, REQUEST_GROUPS_MAX, SOURCES_MAX, SUGGESTED_SOURCES_MAX, UPLOADS_MAX,
-    to_bits,
+    FOUND, GROUPS_COMPRESSED, GROUPS_DEFERRED, GROUPS_FOLLOW, GROUPS_MISSING, GROUPS_WITHHELD,
+    LAST_GROUP, NOT_FOUND, PeerTransferError, REQUEST_GROUPS_MAX, SOURCES_MAX,
+    SUGGESTED_SOURCES_MAX, UPLOADS_MAX, to_bits,
 };
 use crate::blocking::blocking;
 use crate::network::peer_stream::PeerStream;
@@ -165,6 +166,11 @@ impl BlobUploader {
         })
     }
 
+    pub(in crate::network) async fn sketch(&self, hash: Hash) -> Option<BlobSketch> {
+        let blobs = self.blobs.clone();
+        blocking(move || blobs.sketch(hash)).await
+    }
+
     /// Returns the length of each blob that is stored completely.
     pub(in crate::network) async fn lengths(&self, hashes: Vec<Hash>) -> Vec<Option<u64>> {
         let blobs = self.blobs.clone();
@@ -305,9 +311,14 @@ async fn serve_requests(
                 if let Some(status) = declined {
                     (encode_status(status, &suggestions), None)
                 } else {
+                    let compresses = options.may_compress && is_worth_compressing(stream, &limit);
+                    let encode = move || {
+                        let response =
+                            encode_groups(&mut source, &groups, &suggestions, compresses);
+                        (source, response)
+                    };
                     let response;
-                    (source, response) =
-                        blocking(move || encode_groups(source, &groups, &suggestions)).await;
+                    (source, response) = blocking(encode).await;
                     (response, Some(options.priority))
                 }
             }
@@ -389,18 +400,30 @@ async fn next_request(
 }
 
 fn encode_groups(
-    mut source: VerifiedBlobReader,
+    source: &mut VerifiedBlobReader,
     groups: &GroupRange,
     suggestions: &[NodeId],
-) -> (VerifiedBlobReader, Vec<u8>) {
-    let response = match source.encode(groups) {
-        Ok(encoded) => [encode_status(GROUPS_FOLLOW, suggestions), encoded].concat(),
+    compresses: bool,
+) -> Vec<u8> {
+    let encoded = match source.encode(groups) {
+        Ok(encoded) => encoded,
         Err(error) => {
             tracing::debug!(%error, "failed to read the requested chunk groups");
-            encode_status(GROUPS_MISSING, &[])
+            return encode_status(GROUPS_MISSING, &[]);
         }
     };
-    (source, response)
+    match compresses.then(|| swarm_transfer::compress(&encoded)) {
+        Some(Some(frame)) => {
+            let status = encode_status(GROUPS_COMPRESSED, suggestions);
+            [&status[..], &(frame.len() as u32).to_be_bytes(), &frame].concat()
+        }
+        _ => [encode_status(GROUPS_FOLLOW, suggestions), encoded].concat(),
+    }
+}
+
+/// Whether the link or a rate limit is likely to be slower than compression.
+pub(super) fn is_worth_compressing(stream: &PeerStream, limit: &TransferLimiter) -> bool {
+    !(stream.is_link_fast() && limit.is_unlimited())
 }
 
 /// Sends a response, subject to the rate limit and the send window. `data_priority` is `None` for a

@@ -3,7 +3,7 @@
 use futures::{AsyncReadExt, AsyncWriteExt, StreamExt};
 use libp2p::swarm::SwarmEvent;
 use swarm_protocol::NodeId;
-use swarm_store::{BlobStore, GroupRange, VerifiedBlobReader};
+use swarm_store::{BlobStore, GroupRange, VerifiedBlobReader, encoded_bytes};
 
 use super::scratch_dir;
 use crate::network::activity::PeerActivityTracker;
@@ -34,6 +34,12 @@ pub(crate) enum FaultyPeerMode {
     StallsLater,
     /// Advertises the whole blob, but serves only its last chunk group.
     ClaimsAll,
+    /// Announces a compressed response that is larger than the data.
+    ClaimsHugeFrame,
+    /// Sends a small frame that decompresses to far more than was requested.
+    SendsCompressionBomb,
+    /// Sends a frame without its end.
+    TruncatesFrame,
 }
 
 /// A test peer that serves blobs incorrectly. It runs until the tokio runtime shuts down.
@@ -122,6 +128,11 @@ async fn misbehave(fault: FaultyPeerMode, mut stream: PeerStream, blobs: BlobSto
         {
             std::future::pending::<()>().await;
         }
+        // A request without groups sets the options, and is answered with the availability.
+        if request[4..] == [0; 4] {
+            stream.write_all(&[0]).await.ok()?;
+            continue;
+        }
         let response = build_response(fault, &mut source, request, responses_sent);
         stream.write_all(&response).await.ok()?;
         stream.flush().await.ok()?;
@@ -138,6 +149,21 @@ fn build_response(
     let groups = requested_groups(source, request);
     if fault == FaultyPeerMode::ClaimsAll && groups.end < source.group_count() {
         return vec![1, 0];
+    }
+    let compressed =
+        |len: usize, frame: &[u8]| [&[4, 0], &(len as u32).to_be_bytes()[..], frame].concat();
+    let zeros = |len| swarm_transfer::compress(&vec![0; len]).unwrap();
+    match fault {
+        FaultyPeerMode::ClaimsHugeFrame => return compressed(u32::MAX as usize, &[]),
+        FaultyPeerMode::SendsCompressionBomb => {
+            let frame = zeros(64 << 20);
+            return compressed(frame.len(), &frame);
+        }
+        FaultyPeerMode::TruncatesFrame => {
+            let frame = zeros(encoded_bytes(source.len(), &groups));
+            return compressed(frame.len() - 1, &frame[..frame.len() - 1]);
+        }
+        _ => {}
     }
     let mut response = [vec![0, 0], source.encode(&groups).unwrap()].concat();
     let flips = fault == FaultyPeerMode::FlipsBits
