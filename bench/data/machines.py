@@ -39,6 +39,11 @@ class Traffic:
     sent: int
     received: int
 
+    @property
+    def total(self) -> int:
+        """The bytes of both directions."""
+        return self.sent + self.received
+
 
 @dataclasses.dataclass(frozen=True)
 class Machine:

@@ -103,8 +103,21 @@ class Swarm:
 def start_gnu_parallel(machines: Sequence[Machine]) -> list[str]:
     """Start ssh servers, and return the command that runs tasks on all machines.
 
-    Each task is sent its item, and returns the file `{}.out`. The ssh connections are
-    opened in advance and shared, just as nodes are connected before a job.
+    Each task is sent its item, and returns the file `{}.out`.
+    """
+    hosts = [":", *(server.address for server in machines[1:])]
+    logins = ",".join(f"1/{it}" for it in hosts)
+    return [
+        *("parallel", "--ssh", start_ssh(machines), "--sshlogin", logins),
+        *("--transferfile", "{}", "--return", "{}.out", "--cleanup"),
+    ]
+
+
+def start_ssh(machines: Sequence[Machine]) -> str:
+    """Start ssh servers, and return the command with which the user reaches them.
+
+    The connections are opened in advance and shared, just as nodes are connected
+    before a job.
     """
     user, *servers = machines
     key, config = user.home / "key", user.home / "ssh_config"
@@ -121,15 +134,7 @@ def start_gnu_parallel(machines: Sequence[Machine]) -> list[str]:
     for server in servers:
         _start_ssh_server(server, key.with_suffix(".pub"))
         user.run(["ssh", "-F", str(config), server.address, "true"])
-    logins = ",".join(
-        f"1/{it}" for it in [":", *(server.address for server in servers)]
-    )
-    return [
-        *("parallel", "--ssh", f"ssh -F {config}", "--sshlogin", logins),
-        # The default options include compression, which is wasted on random data.
-        *("--rsync-opts", "-rlDR"),
-        *("--transferfile", "{}", "--return", "{}.out", "--cleanup"),
-    ]
+    return f"ssh -F {config}"
 
 
 def _start_ssh_server(machine: Machine, authorized_key: pathlib.Path) -> None:

@@ -10,33 +10,16 @@ import time
 from collections.abc import Callable, Sequence
 
 import systems
+import text
+from figures import LINK_MEGABITS, MB, Figure
 from machines import BenchmarkError, Machine, switched_network, wait_until_idle
 
-MB = 1_000_000
-LINK_MEGABITS = 100
 SLOW_LINK_MEGABITS = 20
 # The submitter may send this multiple of the input, plus the results that it computed.
 SENT_INPUT_FACTOR_MAX = 1.1
 ACKNOWLEDGEMENT_SECONDS_MAX = 40
 NODE_MEMORY_MB_MAX = 200
 SCALE_NODE_COUNTS = (3, 5, 9)
-
-
-@dataclasses.dataclass(frozen=True)
-class Figure:
-    """One measurement of `swarm`.
-
-    Attributes:
-        label: What was measured, with the unit.
-        value: The result.
-        reference: The result of GNU parallel, if there is one.
-        limit: The highest value that meets the target, if there is one.
-    """
-
-    label: str
-    value: float
-    reference: float | None = None
-    limit: float | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -220,6 +203,8 @@ WORKLOADS: dict[str, Workload] = {
     "slow": functools.partial(
         compare_with_ssh, [LINK_MEGABITS, LINK_MEGABITS, SLOW_LINK_MEGABITS], 1.25
     ),
+    "table": text.compare_with_rsync,
+    "text": text.compare_job,
     "detach": detach,
     "memory": memory,
     "scale": scale,
