@@ -11,6 +11,7 @@
 //! - `host_files` protects root-owned files if the node runs as root.
 //! - `processes` starts, signals and kills the processes of a sandbox.
 //! - `attempt` supervises one command until it exits; `usage` and `cgroup` measure and limit it.
+//! - `capture_directory` holds the files that receive its output.
 //! - `trace` records the paths that a command uses, and `network` its attempts to connect.
 //! - `checkpoint` saves the files of a running command, and restores them.
 //! - `persistent_worker` runs many tasks in one process, which `suspension` pauses between tasks.

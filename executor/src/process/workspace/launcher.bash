@@ -22,13 +22,22 @@ trap : TERM
 
 shopt -s dotglob nullglob
 __swarm_reserved=$'\n'$(compgen -b -k)$'\n'
+set -f
+IFS=:
+__swarm_path=($PATH)
+IFS=$' \t\n'
+set +f
 
 while IFS= read -r -d '' __swarm_variables &&
     IFS= read -r -d '' __swarm_input && IFS= read -r -d '' __swarm_line; do
+    # The tracer stops each call that takes a path. `cd` makes two for each directory in its
+    # argument, and `hash` a dozen, which together would be a tenth of a small command's cost.
+    [[ . -ef $1 ]] || cd -P -- "$1"
+    __swarm_cd_status=$?
     (
         exec 2>&4 3>&- 4>&- </dev/null
         set +m
-        cd -P -- "$1" || exit
+        ((__swarm_cd_status == 0)) || cd -P -- "$1" || exit
         unset OLDPWD
         PWD=$2
         eval "export PWD $__swarm_variables"
@@ -43,10 +52,20 @@ while IFS= read -r -d '' __swarm_variables &&
             echo) "${__swarm_words[@]}"; exit ;;
             /*) [[ -f $__swarm_words && -x $__swarm_words ]] && __swarm_program=$__swarm_words ;;
             '' | */* | *=*) ;;
-            *) [[ $__swarm_reserved != *$'\n'$__swarm_words$'\n'* ]] && hash -- "$__swarm_words" 2>&- &&
-                __swarm_program=${BASH_CMDS[$__swarm_words]} ;;
+            *)
+                [[ $__swarm_reserved == *$'\n'$__swarm_words$'\n'* ]] && __swarm_path=()
+                for __swarm_directory in "${__swarm_path[@]}"; do
+                    [[ $__swarm_directory == /* ]] || break
+                    __swarm_file=${__swarm_directory%/}/$__swarm_words
+                    if [[ -f $__swarm_file && -x $__swarm_file ]]; then
+                        __swarm_program=$__swarm_file
+                        BASH_CMDS[$__swarm_words]=$__swarm_file
+                        break
+                    fi
+                done
+                ;;
             esac
-            [[ $__swarm_program == /* ]] && _=$__swarm_program exec "${__swarm_words[@]}"
+            [[ $__swarm_program ]] && _=$__swarm_program exec "${__swarm_words[@]}"
         fi
         if (($# > 5)); then
             exec /usr/bin/env "${@:6}" "$BASH" -c -- "$__swarm_line"
