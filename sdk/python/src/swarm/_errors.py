@@ -193,17 +193,7 @@ def warn_once(message: str) -> None:
 
 
 # Tracebacks show `swarm.Error` instead of the private module.
-for public_class in (
-    CallCancelledError,
-    CallTimeoutError,
-    Error,
-    MissingModuleError,
-    MissingProgramError,
-    RemoteError,
-    ReplayError,
-    ScriptImportError,
-    SerializationError,
-    WorkerCrashError,
-    WorkspaceError,
-):
+for public_class in {Error, RemoteError, *Error.__subclasses__()} - {
+    NodeUnavailableError
+}:
     public_class.__module__ = "swarm"

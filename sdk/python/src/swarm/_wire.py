@@ -23,7 +23,7 @@ from typing import Any, Literal, NamedTuple
 from ._log_fields import decode_field
 
 # Identifies this format in a job's labels, for `swarm.job`.
-FORMAT_VERSION = "6"
+FORMAT_VERSION = "5"
 # A pickle or buffer of at least this size is a blob of its own.
 BLOB_BYTES_MIN = 64 << 10
 # The variable that identifies the calling process. It is set in every worker.
@@ -360,7 +360,7 @@ class CallOutcome(NamedTuple):
     seconds: float = 0
     events: tuple[Event, ...] = ()
     origin: CallOrigin | None = None
-    temporary_paths: tuple[str, ...] = ()
+    temporary_paths: tuple[str, ...] | None = None
 
 
 class TaskReport(NamedTuple):
@@ -376,6 +376,16 @@ class TaskReport(NamedTuple):
     outcomes: list[CallOutcome]
     workers: tuple[str, ...]
     other_events: tuple[Event, ...] = ()
+
+
+class FileUsage:
+    """Unpickles as its first field. The reports that release 0.2.0 has stored refer to it."""
+
+    def __new__(cls, first_field: Any, *_others: Any) -> Any:
+        return first_field
+
+
+SkippedCleanup = InitializerInput = WorkerIdentity = FileUsage
 
 
 class FunctionWrapper:

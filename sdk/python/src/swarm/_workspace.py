@@ -259,7 +259,7 @@ def replace_workers() -> None:
 
 def lost_file_error(outcome: _wire.CallOutcome) -> WorkspaceError | None:
     """Return an error if a call returned the path of a file that stayed on its node."""
-    for path in outcome.temporary_paths:
+    for path in outcome.temporary_paths or ():
         if not os.path.lexists(path):
             return WorkspaceError(
                 f"a call returned the path `{path}`, but temporary files stay on the node\n"
