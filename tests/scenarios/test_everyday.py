@@ -170,6 +170,8 @@ def outcome(machine, line):
     # Programs report how long they took, and swarm states as a fact what was left in scratch space.
     output = re.sub(r"in \d+\.\d+s", "", run.stdout + run.stderr)
     output = re.sub(r"(?m)^.* scratch space.*\n", "", output)
+    # Matplotlib says this only if it has taken five seconds, as on a busy machine.
+    output = re.sub(r"(?m)^Matplotlib is building the font cache.*\n", "", output)
     files = machine.files()
     for path in list(files):
         if re.search(r"(^|/)(\.|__pycache__|incremental/)", path):
