@@ -114,6 +114,7 @@ const DAEMON_LAYERS: [&[&str]; 10] = [
     &["network"],
     &["core", "live_logs", "machine_usage"],
     &[
+        "call_routers",
         "recent_runs",
         "stage_downloads",
         "supervisor",

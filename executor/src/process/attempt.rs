@@ -67,7 +67,7 @@ pub(crate) struct ProcessLimits<'a> {
     /// Whether the files are measured while the command runs. If not, only the free disk space
     /// limits them.
     pub(crate) measures_files: bool,
-    /// Whether a short task may end without a check, because it leaves no process behind.
+    /// Whether a short task may end without a check, which a later one makes up for.
     pub(crate) may_defer_check: bool,
     pub(crate) dirs: &'a AttemptDirs,
     /// Returns whether the disk still has free space.

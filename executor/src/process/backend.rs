@@ -344,7 +344,7 @@ impl TaskLauncher<'_> {
             // Walking the whole workspace every second would slow the command down.
             limits: ProcessLimits {
                 measures_files: false,
-                may_defer_check: definition.program() == WorkspaceProgram::Shell,
+                may_defer_check: true,
                 ..self.limits(&dirs)
             },
             attempt: self.attempt,

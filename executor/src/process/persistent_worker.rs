@@ -51,7 +51,7 @@ use crate::wasm::isolate_abstract_sockets;
 
 /// Maximum length of a persistent worker's response line.
 const RESPONSE_BYTES_MAX: usize = 64;
-/// A shorter command line takes little longer than the check of its limits, so several share one.
+/// A shorter task takes little longer than the check of its limits, so several share one.
 const SHORT_TASK_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// A long-lived program that runs many tasks, together with its directories.

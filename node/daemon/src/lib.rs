@@ -10,6 +10,7 @@ mod api;
 mod availability;
 mod blobs;
 mod blocking;
+mod call_routers;
 mod core;
 mod driver;
 mod handle;

@@ -15,6 +15,7 @@ use crate::process::{FileListLimit, FileListTooLarge};
 /// next task runs in the same workspace.
 pub struct ChangeArchive {
     len: u64,
+    has_changes: bool,
     header: Cursor<Vec<u8>>,
     root: WorkspaceRoot,
     /// The changes whose content has not been opened yet.
@@ -30,11 +31,13 @@ impl ChangeArchive {
         let header = report.encode_header().ok_or(FileListTooLarge {
             limit: FileListLimit::LARGEST,
         })?;
+        let has_changes = !report.changes.is_empty() || !report.violations.is_empty();
         let mut pending = VecDeque::from(report.changes);
         pending.retain(|change| change.content_len() > 0);
         let lengths = pending.iter().map(FileChange::content_len);
         Ok(Self {
             len: lengths.fold(header.len() as u64, u64::saturating_add),
+            has_changes,
             header: Cursor::new(header),
             root,
             pending,
@@ -45,6 +48,11 @@ impl ChangeArchive {
     /// The size of the whole archive, in bytes.
     pub const fn total_len(&self) -> u64 {
         self.len
+    }
+
+    /// The whole archive, if it reports neither a change nor a violation.
+    pub fn access_log_only(&self) -> Option<&[u8]> {
+        (!self.has_changes).then(|| self.header.get_ref().as_slice())
     }
 
     fn open_content(&mut self, change: &FileChange) -> io::Result<Take<File>> {

@@ -50,6 +50,9 @@ pub(super) struct CaptureCallsRequest {
     is_new_pool: bool,
     #[serde(default)]
     in_place: bool,
+    /// Set if the caller uses the result only if it equals that of a running job.
+    #[serde(default)]
+    skips_upload: bool,
 }
 
 /// The [`PathValue`]s of some calls.
@@ -66,6 +69,8 @@ struct CallStrings {
 pub(super) struct CaptureCallsResponse {
     /// The value of the job file key `workspace`.
     workspace: WorkspaceKeyValue,
+    /// Whether the workspace suits any number of such tasks.
+    are_tasks_alike: bool,
     partial_search_directories: Vec<ByteString>,
     /// Why tasks lack each of these variables.
     withheld: BTreeMap<String, String>,
@@ -99,14 +104,14 @@ impl<'a> WorkspaceUploader<'a> {
     ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
         let tasks = std::mem::take(&mut request.tasks).into_iter();
         let tasks = Vec::from_iter(tasks.map(CallStrings::into_values));
-        let in_place = request.in_place;
+        let (in_place, skips_upload) = (request.in_place, request.skips_upload);
         let mut context = request.into_context()?;
         let node_dir = self.node.client.data_dir();
         let node_files = node_dir_pattern(node_dir, &context.working_directory);
         context.excludes.extend(node_files);
         let mut attempts = 1;
         loop {
-            match self.capture_once(context.clone(), tasks.clone(), in_place) {
+            match self.capture_once(context.clone(), tasks.clone(), in_place, skips_upload) {
                 Err(error) if error.code == ErrorCode::Integrity => {
                     if attempts == CAPTURE_ATTEMPTS_MAX {
                         return Err(error.hint("if calls do not need it, add it to `exclude`"));
@@ -123,6 +128,7 @@ impl<'a> WorkspaceUploader<'a> {
         context: CallerContext,
         tasks: Vec<BTreeSet<PathValue>>,
         in_place: bool,
+        skips_upload: bool,
     ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
         let frontend = &*self.node.client.frontend;
         let on_progress = |progress| announce_large_files(frontend, progress);
@@ -131,15 +137,13 @@ impl<'a> WorkspaceUploader<'a> {
             false => self.session.capture(context, tasks, &on_progress),
         };
         let (workspace, tasks) = captured.map_err(|error| capture_error(&error))?;
+        let are_tasks_alike = tasks.len() == 1;
         let tasks = CapturedBlob::in_memory(codec::encode(&tasks));
         let blobs = workspace.blobs.iter().map(Arc::as_ref);
-        self.upload_missing(
-            &blobs
-                .clone()
-                .chain([&tasks])
-                .map(|it| (it.hash, it))
-                .collect(),
-        )?;
+        if !skips_upload {
+            let all = blobs.clone().chain([&tasks]);
+            self.upload_missing(&all.map(|it| (it.hash, it)).collect())?;
+        }
         let partial_directories = workspace.partial_search_directories.iter().cloned();
         let withheld = workspace.withheld.iter();
         let response = CaptureCallsResponse {
@@ -148,6 +152,7 @@ impl<'a> WorkspaceUploader<'a> {
                 tasks: blob_reference(tasks.hash),
                 blobs: blobs.map(|blob| blob_reference(blob.hash)).collect(),
             },
+            are_tasks_alike,
             partial_search_directories: partial_directories.map(ByteString).collect(),
             withheld: withheld
                 .map(|(name, why)| (name.clone(), why.to_string()))

@@ -14,6 +14,7 @@ mod assets;
 mod auth;
 mod blob_names;
 mod blobs;
+mod call_routers;
 mod caller;
 mod connections;
 mod convert;

@@ -206,6 +206,7 @@ fn routes() -> ApiRoutes {
         .merge(super::storage::routes())
         .merge(super::tokens::routes())
         .merge(super::worker_pools::routes())
+        .merge(super::call_routers::routes())
 }
 
 async fn openapi() -> Json<Value> {

@@ -24,6 +24,7 @@
 //! | `dialer`, `resolver` | redialling peers; DNS resolution of bootstrap addresses |
 //! | `blobs` | blob downloads, uploads and bandwidth limits |
 //! | `rpc` | requests between nodes: task output, recent tasks, pins |
+//! | `call_streams` | batches of calls between a client's node and the tasks that serve it |
 //! | `dht`, `records`, `queries` | Kademlia participation; the local record store; lookups |
 //! | `relays`, `hole_punching` | relaying for nodes behind NAT; retries for a direct link |
 //! | `clones` | detection of other processes with this node's key |
@@ -36,6 +37,7 @@ mod activity;
 mod addresses;
 mod behaviour;
 mod blobs;
+mod call_streams;
 mod clones;
 mod dht;
 mod dialer;
@@ -86,6 +88,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::call_routers::CallRouters;
 use crate::core::commands::ProtocolCoreHandle;
 use crate::core::storage::AsyncRecordStoreHandle;
 use crate::stage_downloads::StageKey;
@@ -263,6 +266,7 @@ pub(crate) struct Network {
     is_removed: watch::Receiver<bool>,
     port: Option<u16>,
     ssh_routes: SshRoutes,
+    call_routers: CallRouters,
 }
 
 impl Network {
@@ -362,15 +366,15 @@ impl Network {
             is_removed: join_status.watch_removal(),
             port,
             ssh_routes,
+            call_routers: CallRouters::default(),
         };
         let uploads = BlobUploader::new(config.blobs, config.upload_rates, counters.clone());
         let request_handler = PeerRequestHandler::new(
-            gate.clone(),
+            &network,
             uploads,
             config.live_logs,
             config.worker_pools,
             config.pins,
-            network.commands.downgrade(),
             config.core.clone(),
         );
         let driver = NetworkDriver {

@@ -33,10 +33,12 @@ use super::addresses::peer_of;
 use super::blobs::{
     BatchRequest, BlobUploader, PeerTransferError, serve, serve_batch, serve_outline,
 };
+use super::call_streams::stand_in_for_server;
 use super::driver::NetworkDriverCommand;
 use super::gate::PeerAdmissionGate;
 use super::peer_stream::PeerStream;
-use super::{LinkRoute, clones, query_link_routes, transport};
+use super::{LinkRoute, Network, clones, query_link_routes, transport};
+use crate::call_routers::{BatchResult, CallRouters, ServerGreeting};
 use crate::core::commands::ProtocolCoreHandle;
 use crate::live_logs::{LiveTaskOutputRegistry, TaskKey, TaskOutputChunkRequest};
 use crate::machine_usage::measure_machine_usage;
@@ -111,6 +113,8 @@ pub(super) enum PeerRequest {
     RenewWorkerPool(WorkerPoolId),
     /// Asks what the tasks of a stage wait for on the peer.
     StageDownload(StageKey),
+    /// Offers to run batches of calls. The stream then continues with them (`call_streams`).
+    ServeCalls(ServerGreeting),
 }
 
 /// One frame of the response to a [`PeerRequest`].
@@ -143,6 +147,9 @@ pub(super) enum PeerResponseFrame {
     LeftConfirmed,
     WorkerPoolRenewed,
     StageDownload(Option<DownloadProgress>),
+    RouterConnected,
+    Batch(ByteBuf),
+    BatchResult(BatchResult),
     /// A keep-alive: the response is still being prepared.
     Wait,
     /// The request is from a newer protocol version, or the requester is not authorized.
@@ -202,6 +209,13 @@ pub(super) async fn call(
     request: &PeerRequest,
 ) -> Result<PeerResponseFrame, PeerTransferError> {
     write_frame(stream, request).await?;
+    read_response(stream).await
+}
+
+/// Reads the next frame that is not a keep-alive.
+pub(super) async fn read_response(
+    stream: &mut PeerStream,
+) -> Result<PeerResponseFrame, PeerTransferError> {
     loop {
         match read_frame(stream).await? {
             Some(Ok(PeerResponseFrame::Wait)) => {}
@@ -237,6 +251,7 @@ pub(super) struct PeerRequestHandler {
     for_volunteers: Arc<PeerRequestConcurrencyLimiter>,
     live_logs: LiveTaskOutputRegistry,
     worker_pools: WorkerPoolRenewals,
+    call_routers: CallRouters,
     /// The channel for requests in which a leaving peer asks this node to take over its pinned
     /// blobs (those exempt from garbage collection).
     pins: mpsc::Sender<BlobPinHandoverRequest>,
@@ -252,12 +267,11 @@ struct PeerRequestConcurrencyLimiter {
 
 impl PeerRequestHandler {
     pub(super) fn new(
-        gate: PeerAdmissionGate,
+        network: &Network,
         uploads: BlobUploader,
         live_logs: LiveTaskOutputRegistry,
         worker_pools: WorkerPoolRenewals,
         pins: mpsc::Sender<BlobPinHandoverRequest>,
-        driver: mpsc::WeakSender<NetworkDriverCommand>,
         core: ProtocolCoreHandle,
     ) -> Self {
         let pool = |permits, uploads| {
@@ -268,13 +282,14 @@ impl PeerRequestHandler {
         };
         let for_volunteers = pool(VOLUNTEER_REQUESTS_MAX, uploads.with_separate_permits());
         Self {
-            gate,
+            gate: network.gate.clone(),
             for_trusted: pool(TRUSTED_REQUESTS_MAX, uploads),
             for_volunteers,
             live_logs,
             worker_pools,
+            call_routers: network.call_routers.clone(),
             pins,
-            driver,
+            driver: network.commands.downgrade(),
             core,
         }
     }
@@ -333,6 +348,12 @@ impl PeerRequestHandler {
             Some(Ok(PeerRequest::RenewWorkerPool(pool))) if is_trusted => {
                 self.worker_pools.renew(pool);
                 PeerResponseFrame::WorkerPoolRenewed
+            }
+            Some(Ok(PeerRequest::ServeCalls(greeting))) if is_trusted => {
+                match self.call_routers.accept(greeting) {
+                    Some(server) => return stand_in_for_server(stream, server).await,
+                    None => PeerResponseFrame::Unknown,
+                }
             }
             Some(Ok(PeerRequest::Pins { blobs, keep }))
                 if self.gate.may_store_for(&peer_of(peer)) =>

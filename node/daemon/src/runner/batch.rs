@@ -12,11 +12,12 @@ use swarm_executor::{
     Backend, BatchProgressListener, CaptureFileRegion, CheckpointOptions, MemoryReservation as _,
     StoppableProcess, TaskBatchExecutionError, TaskResult,
 };
-use swarm_protocol::{AttemptStatus, FreezerState, Outcome};
+use swarm_protocol::{AttemptStatus, FreezerState, InputFile, Outcome};
 use swarm_store::BlobStore;
 
 use super::metrics::TaskAttemptCounters;
 use super::reservations::TaskResourceReservation;
+use super::server::{RouterConnector, ServerSession};
 use super::slots::{AbortSignal, WorkRequest};
 use super::stage::{
     AttemptCheckpoints, LeaseCheckpoints, OutOfMemoryAction, PreparedStage, SpawnError, TaskFiles,
@@ -53,6 +54,9 @@ pub(super) struct TaskBatchRunner<'a> {
     blobs: &'a BlobStore,
     context: BatchSlotResources<'a>,
     lease_checkpoints: Option<&'a Arc<LeaseCheckpoints>>,
+    router: Option<&'a RouterConnector>,
+    /// Set while the batch's only task serves calls.
+    server: Option<ServerSession>,
     /// The checkpoints of the batch's only task.
     checkpoints: Option<Arc<AttemptCheckpoints>>,
     /// Cancels this batch of tasks. Set when the tasks are dequeued; the lease's task queue keeps a
@@ -91,6 +95,8 @@ impl<'a> TaskBatchRunner<'a> {
             blobs: &request.blobs,
             context,
             lease_checkpoints: request.checkpoints.as_ref(),
+            router: request.router.as_ref(),
+            server: None,
             checkpoints: None,
             cancel_handle: None,
             in_flight: VecDeque::new(),
@@ -100,19 +106,20 @@ impl<'a> TaskBatchRunner<'a> {
         }
     }
 
-    /// Runs the next tasks of the lease and collects their outcomes. [`Self::report`] must follow.
+    /// Runs the next tasks of the lease and collects their outcomes. [`Self::report`] must follow, once
+    /// this has been repeated for as long as it [is serving](Self::is_serving).
     pub(super) fn run(&mut self, mut backend: Box<dyn Backend + '_>) {
         let cancel_handle = backend.cancel_handle();
         self.context.abort.register(&cancel_handle);
-        self.last_response = Instant::now();
         let mut invocations = Vec::new();
-        for task in self.tasks.take(
-            self.stage.batch_size(),
-            self.cancel_handle.insert(cancel_handle),
-        ) {
-            let action = self.stage.render(&task, self.context.slot);
-            let staged =
-                action.and_then(|action| self.stage.stage_action(action, backend.directories()));
+        for (task, calls) in self.take_tasks(cancel_handle) {
+            let staged = self
+                .stage
+                .render(&task, self.context.slot)
+                .and_then(|mut action| {
+                    action.inputs.task_links.extend(calls);
+                    self.stage.stage_action(action, backend.directories())
+                });
             let started = staged.and_then(|staged| {
                 self.stage.record_in_place_start(task.index)?;
                 Ok((staged, self.start_checkpoints(task)?))
@@ -139,6 +146,58 @@ impl<'a> TaskBatchRunner<'a> {
         }
     }
 
+    /// Whether the task waits for another batch of calls.
+    pub(super) const fn is_serving(&self) -> bool {
+        self.server.is_some()
+    }
+
+    /// Returns the tasks to run in `process`. A server comes with its next batch of calls.
+    fn take_tasks(
+        &mut self,
+        process: Arc<dyn StoppableProcess>,
+    ) -> Vec<(DequeuedTask, Option<InputFile>)> {
+        let process = &*self.cancel_handle.insert(process);
+        let server = match self.server.take() {
+            Some(server) => server,
+            None => {
+                self.last_response = Instant::now();
+                let tasks = self.tasks.take(self.stage.batch_size(), process);
+                let router = self.router.zip(tasks.first());
+                match router.and_then(|(router, task)| router.connect(*task)) {
+                    Some(server) => server,
+                    None => return tasks.into_iter().map(|task| (task, None)).collect(),
+                }
+            }
+        };
+        let task = server.task;
+        let may_continue = self.tasks.continue_in(&task, process);
+        let Some(calls) = may_continue.then(|| server.next_batch()).flatten() else {
+            self.finish_server(task);
+            return Vec::new();
+        };
+        self.server = Some(server);
+        vec![(task, Some(calls))]
+    }
+
+    /// Sends a result to the task's router, and returns whether that was possible.
+    fn stream_result(&mut self, result: &TaskResult, files: &TaskFiles) -> bool {
+        let server = self.server.take().filter(ServerSession::is_connected);
+        let Some((result, server)) =
+            server.and_then(|it| Some((files.to_streamed_result(result)?, it)))
+        else {
+            return false;
+        };
+        match server.send(result) {
+            true => self.server = Some(server),
+            false => self.finish_server(server.task),
+        }
+        true
+    }
+
+    fn finish_server(&mut self, task: DequeuedTask) {
+        self.finish_without_output(task, AttemptStatus::Exited(0), self.last_response.elapsed());
+    }
+
     /// Fetches the checkpoint from which a task restarts, if its stage has checkpoints.
     fn start_checkpoints(
         &mut self,
@@ -155,11 +214,11 @@ impl<'a> TaskBatchRunner<'a> {
     /// Fails the next task of the lease, because no backend could be created for it.
     /// [`Self::report`] must follow.
     pub(super) fn fail_next_task(&mut self, error: &SpawnError) {
-        if let Some(task) = self
-            .tasks
-            .take(1, self.cancel_handle.insert(Arc::new(NoopCancelHandle)))
-            .pop()
-        {
+        let served = self.server.as_ref().map(|server| server.task);
+        if let Some(task) = served.or_else(|| {
+            let process = self.cancel_handle.insert(Arc::new(NoopCancelHandle));
+            self.tasks.take(1, process).pop()
+        }) {
             self.finish_without_output(task, self.stage.status_for_error(error), Duration::ZERO);
         }
     }
@@ -181,6 +240,9 @@ impl<'a> TaskBatchRunner<'a> {
             let Some((task, files)) = self.in_flight.pop_front() else {
                 break;
             };
+            if self.stream_result(&result, &files) {
+                continue;
+            }
             let outcome =
                 self.stage
                     .collect_outcome(task.index, result, files, self.blobs, &|| {
@@ -202,6 +264,7 @@ impl<'a> TaskBatchRunner<'a> {
     /// Requeues or fails the tasks that were in flight when the backend failed.
     fn on_run_error(&mut self, error: TaskBatchExecutionError) {
         self.live_output = None;
+        self.server = None;
         let busy = self.last_response.elapsed();
         match error {
             // Dropping the batch returns the tasks to the lease.
@@ -262,6 +325,7 @@ impl<'a> TaskBatchRunner<'a> {
     }
 
     fn finish_without_output(&mut self, task: DequeuedTask, status: AttemptStatus, busy: Duration) {
+        self.server = None;
         self.unreported.push_back(UnreportedTaskOutcome {
             task,
             outcome: Outcome::without_output(status),

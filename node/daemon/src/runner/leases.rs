@@ -26,6 +26,7 @@ use tracing::Instrument as _;
 
 use super::TaskRunner;
 use super::outcomes::RunLengthEncodedOutcomes;
+use super::server::RouterConnector;
 use super::slots::WorkRequest;
 use super::stage::{LeasePrepareFailure, LeasePrepareFailureKind, PreparedStage};
 use super::tasks::LeasedTaskQueue;
@@ -329,12 +330,14 @@ impl LeasedBatchRunner {
             .lease_checkpoints(&self.batch, &self.tasks)
             .await;
         self.tasks.mark_dispatched();
+        let router = RouterConnector::new(&self.batch, &self.runner.0.services.connect_to_router);
         let (done_guard, mut slots_done) = mpsc::channel(1);
         let work_request = |done| WorkRequest {
             stage: Arc::clone(&stage),
             tasks: Arc::clone(&self.tasks),
             blobs: self.runner.0.stages.blobs.with_guard(guard),
             checkpoints: checkpoints.clone(),
+            router: router.clone(),
             done,
         };
         for _ in 0..slots {

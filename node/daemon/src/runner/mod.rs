@@ -4,6 +4,7 @@
 //! leases       one tokio task per batch: fetch → compile → dispatch to slots → report
 //!        slots       one supervised actor each: runs batches of a lease until no task is left
 //!        batch       take tasks → render → stage inputs → `Backend::run` → collect outputs
+//!        server      repeats that for the batches of calls that a client streams to a task
 //!        stage       what the tasks of a stage share: its program, items and inputs
 //! ```
 //!
@@ -32,6 +33,7 @@ mod outdated_nodes;
 mod outputs;
 mod reservations;
 mod secrets;
+mod server;
 mod shared_directories;
 mod slots;
 mod space;
@@ -58,12 +60,15 @@ use swarm_executor::{
 use swarm_layers::{LayerCache, LayerCacheOptions};
 use swarm_protocol::lattice::Span;
 use swarm_protocol::{
-    BlobFetchPriority, Checkpoint, Event, Hash, JobId, LeaseId, ShardId, SignedJob, TaskIndexRange,
+    BlobFetchPriority, Checkpoint, Event, Hash, JobId, LeaseId, NodeId, ShardId, SignedJob,
+    TaskIndexRange,
 };
 use swarm_store::BlobStore;
 
 use crate::blobs::{BlobFetcher, BlobSources, BlobUnavailable, ListMemoryLimit};
+use crate::call_routers::{ServerEnd, ServerGreeting};
 use crate::core::commands::{ProtocolCoreCommandError, ProtocolCoreHandle};
+use crate::network::Network;
 use crate::worker_pools::WorkerPoolRenewals;
 
 use self::outdated_nodes::FindOutdatedNodeFn;
@@ -161,6 +166,9 @@ pub enum TaskRunnerStartError {
 
 /// Sends an event to the core.
 type SendEventFn = dyn Fn(Event) -> BoxFuture<'static, ()> + Send + Sync;
+/// Opens a stream to a call router on a node.
+type ConnectToRouterFn =
+    dyn Fn(NodeId, ServerGreeting) -> BoxFuture<'static, Option<ServerEnd>> + Send + Sync;
 /// A shard, the index of one of its tasks, and a checkpoint of that task.
 type TaskCheckpoint = (ShardId, u32, Checkpoint);
 /// Hashes of blobs to fetch, and the nodes that may have them.
@@ -181,6 +189,7 @@ struct TaskRunnerCallbacks {
     record_checkpoint: Arc<RequestFn<TaskCheckpoint, (), ProtocolCoreCommandError>>,
     /// Sends an event to the core; waits while the core is busy.
     send_event: Arc<SendEventFn>,
+    connect_to_router: Arc<ConnectToRouterFn>,
     find_outdated_node: Arc<FindOutdatedNodeFn>,
 }
 
@@ -191,6 +200,7 @@ impl TaskRunnerCallbacks {
     fn new(
         fetcher: BlobFetcher,
         commands: ProtocolCoreHandle,
+        network: Network,
         find_outdated_node: Arc<FindOutdatedNodeFn>,
     ) -> Self {
         let for_events = commands.clone();
@@ -199,6 +209,10 @@ impl TaskRunnerCallbacks {
         let for_measuring = fetcher.clone();
         Self {
             find_outdated_node,
+            connect_to_router: Arc::new(move |node, greeting| {
+                let network = network.clone();
+                Box::pin(async move { network.connect_to_router(node, greeting).await })
+            }),
             fetch_blobs: Arc::new(move |(hashes, sources)| {
                 let fetcher = fetcher.clone();
                 Box::pin(async move {
@@ -285,9 +299,10 @@ impl TaskRunner {
         options: TaskRunnerOptions,
         fetcher: BlobFetcher,
         commands: ProtocolCoreHandle,
+        network: Network,
         find_outdated_node: Arc<FindOutdatedNodeFn>,
     ) -> Result<Self, TaskRunnerStartError> {
-        let services = TaskRunnerCallbacks::new(fetcher, commands, find_outdated_node);
+        let services = TaskRunnerCallbacks::new(fetcher, commands, network, find_outdated_node);
         Self::start_with(options, services)
     }
 

@@ -277,6 +277,30 @@ pub(super) fn collect(
     }))
 }
 
+/// Reads those of some outputs that exist. Returns `None` unless they are regular files with at most
+/// `bytes_left` in total.
+pub(super) fn read_small_outputs<'a>(
+    dir: &Path,
+    paths: impl Iterator<Item = &'a str>,
+    mut bytes_left: u64,
+) -> Option<Vec<(String, Vec<u8>)>> {
+    let dir = open_entry(CWD, dir).ok()?;
+    let mut outputs = Vec::new();
+    for path in paths {
+        match open_output(&dir, path).ok()? {
+            OutputPathLookupResult::Missing if !is_glob(path) => {}
+            OutputPathLookupResult::File(file, len) => {
+                bytes_left = bytes_left.checked_sub(len)?;
+                let mut content = Vec::new();
+                file.take(len).read_to_end(&mut content).ok()?;
+                outputs.push((path.to_owned(), content));
+            }
+            _ => return None,
+        }
+    }
+    Some(outputs)
+}
+
 /// The attempt's status if its `count` files are too many, or cannot be packed.
 fn check_packing(count: usize, limits: &CollectionLimits<'_>) -> Option<AttemptStatus> {
     let reason = match (limits.obstacle_to_packing)() {

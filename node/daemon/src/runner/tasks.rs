@@ -113,6 +113,19 @@ impl LeasedTaskQueue {
         taken
     }
 
+    /// Lets a running task continue in another `process`. Returns whether it may do more work, which
+    /// it may not if it is stopped or frozen.
+    pub(super) fn continue_in(
+        &self,
+        task: &DequeuedTask,
+        process: &Arc<dyn StoppableProcess>,
+    ) -> bool {
+        let mut state = self.state.lock();
+        state.remove_running(task);
+        state.running.push((*task, Arc::clone(process)));
+        state.freezer_state == FreezerState::Thawed && !contains(&state.stopped, task.index)
+    }
+
     /// Removes and returns all tasks that have not started.
     pub(super) fn take_queued(&self) -> Vec<TaskIndexRange> {
         let mut state = self.state.lock();

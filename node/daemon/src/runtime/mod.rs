@@ -269,14 +269,21 @@ impl NodeComponents {
         );
         let work_fetcher = fetcher.clone();
         let work_client = core_client.clone();
+        let work_network = network.clone();
         let data_dir = options.data.clone();
         let find_outdated_node = outdated_node_finder(
             published.members.subscribe(),
             published.admission.subscribe(),
         );
         let work = blocking(move || {
-            TaskRunner::start(work, work_fetcher, work_client, find_outdated_node)
-                .inspect(|_| disk::tag_scratch_as_cache(&data_dir))
+            TaskRunner::start(
+                work,
+                work_fetcher,
+                work_client,
+                work_network,
+                find_outdated_node,
+            )
+            .inspect(|_| disk::tag_scratch_as_cache(&data_dir))
         })
         .await?;
         let times = BlobGcConfig {

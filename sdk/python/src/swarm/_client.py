@@ -211,6 +211,53 @@ class NodeClient:
         return content
 
 
+class DuplexRequest:
+    """A request whose lines are written while those of its response are read.
+
+    Raises:
+        NodeUnavailableError: If the node does not accept it.
+    """
+
+    def __init__(self, client: NodeClient, path: str) -> None:
+        self._connection = UnixConnection(client.socket_path, REQUEST_TIMEOUT_SECONDS)
+        try:
+            self._connection.request(
+                "POST", path, None, {"Transfer-Encoding": "chunked"}
+            )
+            self._socket = self._connection.sock
+            self._response = self._connection.getresponse()
+            if self._response.status != http.client.OK:
+                self._response.close()
+                raise ConnectionError(self._response.reason)
+            self._socket.settimeout(None)
+        except (OSError, http.client.HTTPException) as error:
+            self._connection.close()
+            raise NodeUnavailableError(f"cannot open `{path}`: {error}") from error
+
+    def write_line(self, line: bytes) -> None:
+        """Send a line. If that fails, so does `read_line`."""
+        with contextlib.suppress(OSError):
+            self._socket.sendall(b"%x\r\n%b\n\r\n" % (len(line) + 1, line))
+
+    def read_line(self) -> bytes:
+        """Wait for a line, or raise `NodeUnavailableError` at the end of the response."""
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            if (line := self._response.readline()).endswith(b"\n"):
+                return line
+        raise NodeUnavailableError("the connection to the node was closed")
+
+    def interrupt(self) -> None:
+        """End the request and its response. Any thread may call this."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Free the connection, once no thread uses it."""
+        self.interrupt()
+        self._response.close()
+        self._connection.close()
+
+
 class Submission:
     """The request for one job, which can be cancelled before the job's id is known.
 

@@ -4,6 +4,8 @@ Invariants:
 - A call stays here, where it can be cancelled, until it is about to start.
 - Only the dispatcher's thread submits jobs, so calls are sent in order.
 - No future is completed while the lock is held, because its callbacks may submit calls.
+
+See also: `_servers` runs the short batches that differ from the previous ones only in their calls.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import contextlib
 import functools
 import math
 import threading
+import weakref
 from collections.abc import Iterable
 from concurrent.futures import CancelledError
 from dataclasses import dataclass
@@ -23,9 +26,10 @@ from ._capture import CapturedCall
 from ._client import Submission
 from ._errors import CallCancelledError, Error
 from ._future import Future
-from ._remote import RemoteJob, TaskResult
+from ._remote import RemoteJob, TaskRecord, TaskResult
 from ._results import InitializerError
-from ._submit import JobSubmitter
+from ._servers import ServedBatch, ServerGroup
+from ._submit import JobSubmitter, PreparedJob
 
 # A slot has a task waiting behind the one that it runs.
 TASKS_PER_SLOT = 2
@@ -44,6 +48,11 @@ BATCH_SECONDS_MAX = 1
 JOBS_IN_FLIGHT_MAX = 128
 # The weight of the latest call in the estimated duration of a function's calls.
 ESTIMATE_WEIGHT = 0.2
+# A longer batch gains little from a server, and gets a job.
+SERVED_SECONDS_MAX = 0.5
+# A node's limit on the size of a batch for a server, and half of its limit on their number.
+SERVED_BYTES_MAX = 512 << 10
+SERVERS_MAX = 128
 
 
 @dataclass(eq=False)
@@ -53,12 +62,14 @@ class QueuedCall:
     Attributes:
         runs_alone: Whether it was in a batch that failed as a whole.
         repeat_count: How often it has been in a batch that missed files.
+        needs_job: Whether servers have returned it without a result.
     """
 
     call: CapturedCall
     future: Future[Any]
     runs_alone: bool = False
     repeat_count: int = 0
+    needs_job: bool = False
 
 
 @dataclass(eq=False)
@@ -87,6 +98,16 @@ class Dispatcher:
         # Counts the calls of `cancel`, so that calls which return afterwards are dropped.
         self._cancellations = 0
         self._accepts_returns = True
+        # A single worker's state would be lost if a job arrived before its server has ended.
+        self._may_serve = not (
+            submitter.options.has_side_effects or submitter.options.max_workers == 1
+        )
+        # The functions whose results are large, or change files.
+        self._recorded_functions: set[str] = set()
+        self._latest_common_part: object = None
+        self._servers: ServerGroup | None = None
+        self._server_groups: weakref.WeakSet[ServerGroup] = weakref.WeakSet()
+        self._served_count = 0
 
     def add(self, queued: QueuedCall) -> None:
         """Queue a call. It waits until the futures among its arguments are done."""
@@ -127,14 +148,23 @@ class Dispatcher:
             self._cancellations += 1
             submission = self._submission
             jobs = list(self._jobs.values())
+            groups = list(self._server_groups)
+        for group in groups:
+            group.cancel()
         if submission:
             submission.cancel()
         for job in jobs:
             with contextlib.suppress(Error):
                 job.cancel()
 
+    def release_slots(self) -> None:
+        """End the current servers once they have run their batches."""
+        if servers := self._servers:
+            servers.close()
+
     def _is_idle(self) -> bool:
-        return not (self._ready or self._blocked or self._jobs or self._is_dispatching)
+        is_running = self._jobs or self._served_count
+        return not (self._ready or self._blocked or is_running or self._is_dispatching)
 
     def _on_blocked_done(self, queued: QueuedCall) -> None:
         with self._changed:
@@ -192,7 +222,7 @@ class Dispatcher:
             cancellations = self._cancellations
             self._submission = submission if tasks else None
         if tasks:
-            self._start_job(tasks, submission, cancellations)
+            self._start(tasks, slots, submission, cancellations)
         for queued, error in failed:
             queued.future._resolve(error)
 
@@ -260,38 +290,136 @@ class Dispatcher:
             return math.inf
         return self._seconds_by_function.get(queued.call.name, math.inf)
 
-    def _start_job(
-        self, tasks: list[Task], submission: Submission, cancellations: int
+    def _start(
+        self, tasks: list[Task], slots: int, submission: Submission, cancellations: int
     ) -> None:
+        """Give some tasks to servers if they suit them, and otherwise submit them as a job."""
         batches = [[queued.call for queued in task.calls] for task in tasks]
+        is_servable = self._are_servable(tasks, slots)
         try:
-            job = self.submitter.submit(batches, submission)
-        except Exception as error:
+            if is_servable and self._servers and self._servers.is_open:
+                draft = self.submitter.prepare(batches, skips_upload=True)
+                if self._is_like_latest(draft) and self._serve(
+                    tasks, draft, slots, cancellations
+                ):
+                    return
+            self.release_slots()
+            prepared = self.submitter.prepare(batches)
+            if (
+                is_servable
+                and self._is_like_latest(prepared)
+                and self._open_servers(prepared)
+                and self._serve(tasks, prepared, slots, cancellations)
+            ):
+                return
+            self._latest_common_part = prepared.common_part()
+            job = self.submitter.post(prepared, submission)
             with self._changed:
-                self._submission = None
+                self._jobs[job.id] = job
+        except Exception as error:
             self._fail_tasks(tasks, error)
             return
-        with self._changed:
-            self._jobs[job.id] = job
-            self._submission = None
+        finally:
+            with self._changed:
+                self._submission = None
         follow = functools.partial(
             self._follow, job, dict(enumerate(tasks)), cancellations
         )
         if not _node.start_thread(follow):
             follow()
 
+    def _are_servable(self, tasks: list[Task], slots: int) -> bool:
+        if self._servers and self._servers.is_unusable:
+            self._may_serve = False
+        return (
+            self._may_serve
+            and min(slots, len(self._in_flight)) <= SERVERS_MAX
+            and all(task.seconds <= SERVED_SECONDS_MAX for task in tasks)
+            and not any(
+                queued.needs_job or queued.call.name in self._recorded_functions
+                for task in tasks
+                for queued in task.calls
+            )
+        )
+
+    def _is_like_latest(self, prepared: PreparedJob) -> bool:
+        """Return whether the servers for the latest job could run a job's tasks."""
+        return (
+            self._latest_common_part is not None
+            and prepared.common_part() == self._latest_common_part
+            and all(len(task.calls) <= SERVED_BYTES_MAX for task in prepared.tasks)
+        )
+
+    def _open_servers(self, template: PreparedJob) -> bool:
+        try:
+            self._servers = ServerGroup(self.submitter, template)
+        except Error:
+            return False
+        with self._changed:
+            self._server_groups.add(self._servers)
+        return True
+
+    def _serve(
+        self, tasks: list[Task], prepared: PreparedJob, slots: int, cancellations: int
+    ) -> bool:
+        """Give tasks to the current servers, and return whether they have taken them."""
+        assert self._servers
+        batches = [
+            ServedBatch(
+                encoded.calls,
+                functools.partial(self._receive_served, task, cancellations),
+                functools.partial(self._give_up_served, task, cancellations),
+            )
+            for task, encoded in zip(tasks, prepared.tasks, strict=True)
+        ]
+        self._count_served(len(tasks))
+        if not self._servers.add(batches, min(slots, SERVERS_MAX)):
+            self._count_served(-len(tasks))
+            return False
+        if cancellations != self._cancellations:
+            self._servers.cancel()
+        return True
+
+    def _count_served(self, change: int) -> None:
+        with self._changed:
+            self._served_count += change
+        self._wake()
+
+    def _receive_served(
+        self,
+        task: Task,
+        cancellations: int,
+        batch: ServedBatch,
+        job: RemoteJob,
+        index: int,
+        record: TaskRecord,
+    ) -> None:
+        if batch.is_recorded:
+            self._recorded_functions.update(it.call.name for it in task.calls)
+        try:
+            self._receive(task, job, index, record, cancellations)
+        except Exception as error:
+            self._fail_tasks([task], error)
+        self._count_served(-1)
+
+    def _give_up_served(
+        self, task: Task, cancellations: int, error: Exception | None
+    ) -> None:
+        if error:
+            self._fail_tasks([task], error)
+        else:
+            for queued in task.calls:
+                queued.needs_job = True
+            self._finish_task(task, TaskResult(), cancellations)
+        self._count_served(-1)
+
     def _follow(
         self, job: RemoteJob, tasks: dict[int, Task], cancellations: int
     ) -> None:
         try:
             for index, record in job.finished_tasks():
-                calls = tasks[index].calls
-                repeat_count = max(queued.repeat_count for queued in calls)
-                may_repeat = self.submitter.may_repeat(repeat_count)
-                result = job.read_task(index, record, len(calls), may_repeat=may_repeat)
-                self._finish_task(tasks.pop(index), result, cancellations)
-                # These would keep the values alive until the next task finishes.
-                del calls, result
+                self._receive(tasks[index], job, index, record, cancellations)
+                del tasks[index]
         except Exception as error:
             with contextlib.suppress(Error):
                 job.cancel()
@@ -300,6 +428,19 @@ class Dispatcher:
             with self._changed:
                 del self._jobs[job.id]
             self._wake()
+
+    def _receive(
+        self,
+        task: Task,
+        job: RemoteJob,
+        index: int,
+        record: TaskRecord,
+        cancellations: int,
+    ) -> None:
+        repeat_count = max(queued.repeat_count for queued in task.calls)
+        may_repeat = self.submitter.may_repeat(repeat_count)
+        result = job.read_task(index, record, len(task.calls), may_repeat=may_repeat)
+        self._finish_task(task, result, cancellations)
 
     def _finish_task(self, task: Task, result: TaskResult, cancellations: int) -> None:
         finished = list(zip(task.calls, result.calls, strict=False))

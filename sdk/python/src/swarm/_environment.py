@@ -109,6 +109,7 @@ class EnvironmentCache:
 
     def __init__(self) -> None:
         self.entries: dict[Hashable, dict[str, Any]] = {}
+        self.latest_selection: tuple[object, Selection] = (None, Selection())
         self.renew_lock()
         # A fork has no thread that could release the lock.
         os.register_at_fork(after_in_child=self.renew_lock)
@@ -117,9 +118,14 @@ class EnvironmentCache:
         # Keeps an executor's threads from packing the same environment at once.
         self.lock = threading.Lock()
 
-    def get(self, key: Hashable, client: NodeClient) -> dict[str, Any] | None:
-        value = self.entries.get(key)
-        return value if value and is_stored(value, client) else None
+    def select(self, modules: frozenset[str], *, may_reuse: bool) -> Selection:
+        """Select what some modules need. Following their dependencies takes milliseconds."""
+        stamp, selection = self.latest_selection
+        if not (may_reuse and stamp == selection_stamp(modules, selection)):
+            selection = _packages.select(modules)
+            stamp = selection_stamp(modules, selection) if may_reuse else None
+            self.latest_selection = stamp, selection
+        return selection
 
     def put(self, key: Hashable, value: dict[str, Any]) -> None:
         self.entries[key] = value
@@ -137,10 +143,12 @@ def prepare(
     model_names: Sequence[str] = (),
     *,
     can_resubmit: bool = False,
+    skips_upload: bool = False,
 ) -> Environment:
     """Return the environment for calls that import some top-level modules, and load models.
 
     Unless the caller ``can_resubmit`` the calls, it also suits nodes that are upgraded later.
+    With ``skips_upload``, the node may lack its blobs.
 
     Raises:
         Error: If the environment cannot be packed or uploaded.
@@ -154,7 +162,7 @@ def prepare(
     options = SoftwareOptions(extra, ship, job_options.exclusion_patterns(), repacks)
     nodes = client.list_nodes()
     with cache.lock:
-        selection = _packages.select(modules)
+        selection = cache.select(modules, may_reuse=skips_upload)
         key = (
             client.directory,
             system_stamp(),
@@ -167,7 +175,8 @@ def prepare(
                 [os.curdir, *selection.own_locations.values(), *options.extra]
             ),
         )
-        if not (value := cache.get(key, client)):
+        value = cache.entries.get(key)
+        if not (value and (skips_upload or is_stored(value, client))):
             value = pack(connection, pack_request(selection, options))
             cache.put(key, value)
     module_files = {
@@ -229,8 +238,8 @@ def system_stamp() -> Hashable:
 
     Each of those programs needs a stub, or a shell could hide that it is missing.
     """
-    paths = [*SYSTEM_PATHS, *filter(os.path.isabs, os.get_exec_path())]
-    return tuple((it, os.stat(it).st_ctime_ns) for it in paths if os.path.exists(it))
+    paths = (*SYSTEM_PATHS, *filter(os.path.isabs, os.get_exec_path()))
+    return paths, paths_stamp(paths)
 
 
 def files_stamp(files: Files) -> Hashable:
@@ -241,17 +250,31 @@ def files_stamp(files: Files) -> Hashable:
     )
 
 
+def selection_stamp(modules: frozenset[str], selection: Selection) -> object:
+    """Return a value that changes with what is imported or installed, and with the user's modules."""
+    files = [it for files in selection.own_modules.values() for it in files.values()]
+    sources = paths_stamp({*files, *map(os.path.dirname, files)})
+    return modules, len(sys.modules), current_installation(), sources
+
+
 def exclusions_stamp(locations: Iterable[str]) -> Hashable:
     """Return a value that changes with the ignore files in and around some paths."""
-    directories: set[Path] = set()
+    directories: set[str] = set()
     for location in map(os.path.expanduser, locations):
-        for path in map(Path, (os.path.abspath(location), os.path.realpath(location))):
-            directories.update((path, *path.parents))
+        for path in (os.path.abspath(location), os.path.realpath(location)):
+            while path not in directories:
+                directories.add(path)
+                path = os.path.dirname(path)
+    return paths_stamp(f"{it}/{IGNORE_FILE_NAME}" for it in directories)
+
+
+def paths_stamp(paths: Iterable[str]) -> Hashable:
+    """Return a value that changes whenever one of these paths is created, removed or modified."""
     stamps = set()
-    for directory in directories:
+    for path in paths:
         with contextlib.suppress(OSError):
-            status = os.stat(directory / IGNORE_FILE_NAME)
-            stamps.add((directory, status.st_ino, status.st_size, status.st_ctime_ns))
+            status = os.stat(path)
+            stamps.add((path, status.st_ino, status.st_size, status.st_ctime_ns))
     return frozenset(stamps)
 
 

@@ -313,11 +313,11 @@ class ResultCollector:
         if is_cancelled:
             submission.cancel()
         try:
-            job = self._submitter.submit(
+            prepared = self._submitter.prepare(
                 [batch.calls for batch in batches],
-                submission,
                 max_parallel=self._submitter.options.max_workers,
             )
+            job = self._submitter.post(prepared, submission)
         except CallCancelledError as error:
             indexes = (index for batch in batches for index in batch.indexes)
             self._publish([Result(index, error) for index in indexes])

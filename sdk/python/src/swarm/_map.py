@@ -215,13 +215,13 @@ def submit_job(
     }
     submission = Submission(submitter.connection.client)
     try:
-        remote_job = submitter.submit(
+        prepared = submitter.prepare(
             [batch.calls for batch in batches],
-            submission,
             labels=labels,
             fork_join_tasks=task_count,
             max_parallel=submitter.options.max_workers,
         )
+        remote_job = submitter.post(prepared, submission)
         collector.follow(remote_job, batches)
         if submitter.detach:
             warn_if_not_replicated(submitter.connection, remote_job.id)

@@ -46,6 +46,16 @@ class Work(Protocol):
         """Stop the calls."""
 
 
+class SlotHolder(Protocol):
+    """Servers that keep their slots between calls."""
+
+    def release_idle(self) -> None:
+        """Let other tasks have the slots that it does not use."""
+
+    def finish(self) -> None:
+        """End the servers, and wait briefly for that."""
+
+
 class Connection:
     """A node, with the state that all jobs of this process on that node share.
 
@@ -71,6 +81,7 @@ class ProcessState:
         self.temporary_connection: Connection | None = None
         self.temporary_node = contextlib.ExitStack()
         self.unfinished: set[Work] = set()
+        self.slot_holders: set[SlotHolder] = set()
         # These run at exit, once all work has finished.
         self.exit_callbacks: list[Callable[[], None]] = []
         # The errors of this package in futures that nobody has looked at, by future.
@@ -181,6 +192,8 @@ def finish() -> None:
             report_unread_errors()
         for callback in state.exit_callbacks:
             callback()
+        for holder in list(state.slot_holders):
+            holder.finish()
         if state.connection:
             state.connection.reporter.close()
         for connection in filter(None, [state.connection, state.temporary_connection]):

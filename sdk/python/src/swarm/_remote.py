@@ -13,7 +13,7 @@ import math
 import pickle
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -143,6 +143,7 @@ class RemoteJob:
         workers: Learns which workers have run its tasks.
         would_fork: Whether a local pool would fork its workers.
         systems: As in `_environment.Environment`.
+        may_follow: If set, whether the output of a running task is that of the calls it reports.
     """
 
     connection: _node.Connection
@@ -162,6 +163,7 @@ class RemoteJob:
     workers: WorkerPool | None = None
     would_fork: bool = True
     systems: frozenset[str] | None = None
+    may_follow: Callable[[int], bool] | None = None
 
     def __post_init__(self) -> None:
         # Whether it was cancelled because the nodes that suit its environment were upgraded.
@@ -381,6 +383,8 @@ class RemoteJob:
         running = {it["task"] for it in listed["items"]}
         with self._outputs_lock:
             for index in sorted(running & running_before & remaining):
+                if self.may_follow and not self.may_follow(index):
+                    continue
                 if index not in self._outputs:
                     self._outputs[index] = self._new_output(index)
                 self._outputs[index].start_following()

@@ -16,7 +16,7 @@ import re
 import sys
 import uuid
 import zlib
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,6 +25,7 @@ from . import (
     _file_offsets,
     _in_place,
     _models,
+    _node,
     _packages,
     _paths,
     _reuse,
@@ -133,23 +134,22 @@ class JobSubmitter:
         slots = self.connection.client.count_slots()
         return max(1, slots // (self.options.cpus or 1))
 
-    def submit(
+    def prepare(
         self,
         batches: Sequence[Batch],
-        submission: Submission,
         *,
         labels: Mapping[str, str] | None = None,
         fork_join_tasks: int = 1,
         max_parallel: int | None = None,
-    ) -> RemoteJob:
-        """Submit one job with a task for each batch. The calls' futures must be done.
+        skips_upload: bool = False,
+    ) -> PreparedJob:
+        """Build one job with a task for each batch. The calls' futures must be done.
 
         If the calls fork and join, each later generation has at most ``fork_join_tasks`` tasks.
+        With ``skips_upload``, the job can only be compared with another.
 
         Raises:
-            ValueError: If the node finds an option invalid.
-            Error: If the environment cannot be packed, the submission is cancelled, or the
-                node rejects the job or is unavailable.
+            Error: If the environment cannot be packed, or the node is unavailable.
         """
         calls = [call for batch in batches for call in batch]
         all_calls = [*calls, self.initializer] if self.initializer else calls
@@ -162,6 +162,7 @@ class JobSubmitter:
             self.options,
             sorted(self._models),
             can_resubmit=self.is_attached,
+            skips_upload=skips_upload,
         )
         startup = self._capture_startup(environment.own_modules)
         self.connection.pool.upload(startup.blobs)
@@ -169,7 +170,9 @@ class JobSubmitter:
         name = self._job_name(calls[0].name)
         needs_key = function_id(calls[0])
         labels = {**(labels or {}), FUNCTION_LABEL: needs_key}
-        workspace = self._capture_workspace(needs_key, batches, environment)
+        workspace = self._capture_workspace(
+            needs_key, batches, environment, skips_upload
+        )
         task["workspace"] = workspace.key
         if self.options.in_place:
             directory = _workspace.decode(calls[0].inherited.working_directory)
@@ -179,28 +182,45 @@ class JobSubmitter:
         )
         if self.dynamic:
             task["inputs"] |= self._shared_inputs(encode(calls[:1]))
-        files = self._store_calls(list(map(encode, batches)))
+        tasks = list(map(encode, batches))
         definition = self._job_definition(name, task, labels)
         if self.dynamic:
             allow_fork_and_join(definition, fork_join_tasks)
         if self.reuse:
             definition["reuse"] = True
-            for task_files, batch in zip(files, batches, strict=True):
+            for encoded, batch in zip(tasks, batches, strict=True):
                 keys = [call.reuse_key for call in batch if call.reuse_key]
-                task_files |= _reuse.task_files(keys)
+                encoded.files |= _reuse.task_files(keys)
         if max_parallel:
             definition["max_parallel"] = max_parallel
+        return PreparedJob(definition, tasks, workspace, environment, modules, encode)
+
+    def post(
+        self,
+        prepared: PreparedJob,
+        submission: Submission,
+        holder: _node.SlotHolder | None = None,
+    ) -> RemoteJob:
+        """Submit a job. It may have the slots of all idle servers, except those of `holder`.
+
+        Raises:
+            ValueError: If the node finds an option invalid.
+            Error: If the submission is cancelled, or the node rejects the job or is unavailable.
+        """
+        for other in _node.state.slot_holders.copy() - {holder}:
+            other.release_idle()
+        files = self._store_calls(prepared.tasks)
         try:
             job_id, full_id = self._post(
-                submission, definition, files, workspace.attachments
+                submission, prepared.definition, files, prepared.workspace.attachments
             )
         except RequestRejectedError as error:
             raise explain_rejection(error) from None
-        placement = (environment.id, repr(self.options.task_keys()))
+        placement = (prepared.environment.id, repr(self.options.task_keys()))
         job = RemoteJob(
-            self.connection, job_id, full_id, len(batches), modules, placement
+            self.connection, job_id, full_id, len(files), prepared.modules, placement
         )
-        job.systems = environment.systems
+        job.systems = prepared.environment.systems
         job.later_modules = self.modules
         job.would_fork = self.would_fork
         job.is_attached = self.is_attached
@@ -270,6 +290,7 @@ class JobSubmitter:
         needs_key: str,
         batches: Sequence[Batch],
         environment: _environment.Environment,
+        skips_upload: bool,
     ) -> _workspace.CapturedWorkspace:
         common = paths_of([self.initializer] if self.initializer else [])
         if self._script:
@@ -295,6 +316,7 @@ class JobSubmitter:
             needs_key=needs_key,
             reuse=self.reuse,
             is_new_pool=self.is_new_pool,
+            skips_upload=skips_upload,
         )
 
     def _encode_task(
@@ -456,6 +478,31 @@ class EncodedTask:
 
     calls: bytes
     files: TaskFiles
+
+
+@dataclass
+class PreparedJob:
+    """A job that is ready to be submitted.
+
+    Attributes:
+        modules: The top-level modules that its calls can import.
+        encode: Encodes another task of the job.
+    """
+
+    definition: dict[str, Any]
+    tasks: list[EncodedTask]
+    workspace: _workspace.CapturedWorkspace
+    environment: _environment.Environment
+    modules: frozenset[str]
+    encode: Callable[[Batch], EncodedTask]
+
+    def common_part(self) -> object:
+        """Return what its tasks have in common, or ``None`` unless only their calls differ."""
+        files = self.tasks[0].files
+        is_uniform = all(task.files == files for task in self.tasks)
+        if not (is_uniform and self.workspace.are_tasks_alike):
+            return None
+        return self.definition["task"], self.workspace, self.modules, files
 
 
 class TaskEncoder:

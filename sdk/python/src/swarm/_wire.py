@@ -41,6 +41,8 @@ PORTABLE_SITE = f"{RELOCATED_DIRECTORY}/packages"
 TASK_INPUT = "task"
 SHARED_INPUT = "shared"
 CALLS_FILE = "calls"
+# The input in which a server finds the calls that replace those of its task.
+BATCH_FILE = "batch"
 # A task's outputs: its `TaskReport`, and the blobs that it names.
 RESULTS_FILE = "results"
 # Replaces `RESULTS_FILE` up to this size. It is part of the task's record, and not a blob.

@@ -99,11 +99,13 @@ class CapturedWorkspace:
         key: The value of the job's `workspace` key.
         attachments: The files to upload with the job, by name.
         settings: What the worker must know about it.
+        are_tasks_alike: Whether it suits any number of its tasks.
     """
 
     key: dict[str, Any]
     attachments: dict[str, str]
     settings: _wire.WorkspaceSettings
+    are_tasks_alike: bool
 
 
 def capture(
@@ -117,6 +119,7 @@ def capture(
     needs_key: str,
     reuse: bool,
     is_new_pool: bool,
+    skips_upload: bool,
 ) -> CapturedWorkspace:
     """Upload the files that some tasks need, unless the node has them.
 
@@ -130,6 +133,7 @@ def capture(
         needs_key: The key under which the files that the calls have needed are remembered.
         reuse: Whether later jobs may reuse the results.
         is_new_pool: Whether workers must not remember files that have changed since.
+        skips_upload: Whether only to describe the workspace.
 
     Raises:
         WorkspaceError: If a file or a variable cannot be sent.
@@ -160,6 +164,7 @@ def capture(
         "reuse": reuse,
         "is_new_pool": is_new_pool,
         "in_place": options.in_place,
+        "skips_upload": skips_upload,
     }
     response = connection.client.retry(
         lambda: connection.helper.request("capture", request)
@@ -178,7 +183,7 @@ def capture(
     settings = _wire.WorkspaceSettings(
         unlisted, response["withheld"], shared, options.in_place
     )
-    return CapturedWorkspace(key, attachments, settings)
+    return CapturedWorkspace(key, attachments, settings, response["are_tasks_alike"])
 
 
 def deliver(

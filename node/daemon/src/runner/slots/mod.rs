@@ -28,6 +28,7 @@ pub(super) use self::abort::AbortSignal;
 use self::supervisor::{SlotSupervisor, SlotSupervisorArguments, SlotSupervisorMessage};
 use super::metrics::TaskAttemptCounters;
 use super::reservations::ResourcePool;
+use super::server::RouterConnector;
 use super::stage::{LeaseCheckpoints, PreparedStage};
 use super::tasks::LeasedTaskQueue;
 use crate::live_logs::LiveTaskOutputRegistry;
@@ -43,6 +44,8 @@ pub(super) struct WorkRequest {
     pub(super) blobs: BlobStore,
     /// Set if the stage's tasks are checkpointed.
     pub(super) checkpoints: Option<Arc<LeaseCheckpoints>>,
+    /// Set if the tasks serve calls.
+    pub(super) router: Option<RouterConnector>,
     /// Receives a message when the request is dropped, and closes when all of the lease's are.
     pub(super) done: mpsc::Sender<()>,
 }

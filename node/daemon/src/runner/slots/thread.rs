@@ -149,7 +149,7 @@ impl SlotThreadState {
         !request.tasks.is_drained() && !self.abort.is_raised()
     }
 
-    /// Chooses the backend for the stage's program, and runs one batch on it.
+    /// Chooses the backend for the stage's program, and runs one batch on it, or all that a server gets.
     fn run_batch(
         &mut self,
         request: &WorkRequest,
@@ -170,17 +170,22 @@ impl SlotThreadState {
         };
         let mut batch = TaskBatchRunner::new(request, context);
         let mut persistent_worker = reservation.worker.lock();
-        let backend = match request.stage.executable() {
-            StageExecutable::Module(module) => {
-                let host = wasm_hosts.for_job(request.stage.job(), self.wasm_host.take())?;
-                module.backend(&request.stage, self.wasm_host.insert(host))
+        loop {
+            let backend = match request.stage.executable() {
+                StageExecutable::Module(module) => {
+                    let host = wasm_hosts.for_job(request.stage.job(), self.wasm_host.take())?;
+                    module.backend(&request.stage, self.wasm_host.insert(host))
+                }
+                StageExecutable::Process(process) => {
+                    process.backend(&request.stage, reservation, &mut persistent_worker)
+                }
+            };
+            if let Err(error) = backend.map(|backend| batch.run(backend)) {
+                batch.fail_next_task(&error);
             }
-            StageExecutable::Process(process) => {
-                process.backend(&request.stage, reservation, &mut persistent_worker)
+            if !batch.is_serving() {
+                break;
             }
-        };
-        if let Err(error) = backend.map(|backend| batch.run(backend)) {
-            batch.fail_next_task(&error);
         }
         // Drop the wasm host if it has died. That removes its directories and frees disk space
         // before `report`, which may wait for free space.

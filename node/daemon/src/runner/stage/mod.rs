@@ -6,9 +6,9 @@
 //! Once per stage: `files` finds its input files, `fetching` fetches blobs, and `code` (modules) or
 //! `command` (native processes, with `environment` and `workspace`) prepares its program for a backend. Once per
 //! task: `render` builds its action, `staging` puts its files in place, and `results` builds its
-//! outcome. `expansion` submits dynamic tasks, which needs no backend, and `fork_join` adds the
-//! calls that are runnable. `checkpoints` restarts tasks from their snapshots. `failure` decides what
-//! becomes of a lease that cannot be prepared.
+//! outcome, unless `streamed_results` can spare that. `expansion` submits dynamic tasks, which needs no
+//! backend, and `fork_join` adds the calls that are runnable. `checkpoints` restarts tasks from their
+//! snapshots. `failure` decides what becomes of a lease that cannot be prepared.
 
 mod checkpoints;
 mod code;
@@ -23,6 +23,7 @@ mod packs;
 mod render;
 mod results;
 mod staging;
+mod streamed_results;
 mod workspace;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1365,6 +1365,7 @@ fn stub_services(
             Box::pin(async move { Ok(total_bytes) })
         }),
         find_outdated_node: Arc::new(move |_| outdated_node.get().cloned()),
+        connect_to_router: Arc::new(|_, _| Box::pin(async { None })),
         record_checkpoint: Arc::new(|_| Box::pin(async { Ok(()) })),
         submit_job: Arc::new(|job| Box::pin(async move { Ok(job.id()) })),
         fetch_blobs: Arc::new(move |(hashes, sources)| {

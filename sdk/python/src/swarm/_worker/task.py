@@ -40,12 +40,21 @@ class TaskDirectory:
         self.path = path
         self.own_inputs = path / "in" / _wire.TASK_INPUT
         self.shared_inputs = path / "in" / _wire.SHARED_INPUT
+        self.settings: _wire.WorkerSettings
         self.root_call: _wire.WireCall | None = None
+        self.scheduled: list[ScheduledCall] = []
+        self.calls: list[_wire.WireCall]
+        try:
+            self.settings, self.calls = read_record(path / "in" / _wire.BATCH_FILE)
+        except FileNotFoundError:
+            self.calls = self._read_own_calls()
+
+    def _read_own_calls(self) -> list[_wire.WireCall]:
+        calls: list[_wire.WireCall]
         if self.shared_inputs.is_dir():
             shared_task = read_record(self.shared_inputs / _wire.CALLS_FILE)
-            self.settings: _wire.WorkerSettings = shared_task.settings
+            self.settings = shared_task.settings
             [self.root_call] = shared_task.calls
-        self.scheduled: list[ScheduledCall] = []
         if self.own_inputs.is_dir():
             self.settings, calls = read_record(self.own_inputs / _wire.CALLS_FILE)
         elif self.root_call and (item := self.own_inputs.read_bytes()).startswith(
@@ -55,7 +64,7 @@ class TaskDirectory:
             calls = [it.call.to_wire(self.root_call) for it in self.scheduled]
         else:  # a line of spawned calls
             calls = read_record(self.own_inputs)
-        self.calls: list[_wire.WireCall] = calls
+        return calls
 
     def read(self, part: _wire.Part) -> bytes:
         """Return the content of a part."""
