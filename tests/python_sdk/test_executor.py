@@ -2,14 +2,19 @@ import asyncio
 import concurrent.futures
 import itertools
 import operator
+import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures.process import BrokenProcessPool
+from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import joblib
 import pytest
 
 import swarm
+from swarm._remote import RemoteJob
 from tests.python_sdk.support import DEADLINE_SECONDS, SLOTS, wait_until
 
 FOREVER_SECONDS = 3600
@@ -138,3 +143,68 @@ def test_joblib_reads_an_endless_input_lazily() -> None:
     next(results)
     results.close()
     assert next(taken) <= 8
+
+
+def submit_chain(
+    pool: swarm.Executor, start: object, steps: Sequence[str]
+) -> list[swarm.Future[Any]]:
+    """Submit expressions of `x`, each for the result of the one before.
+
+    They all wait before the first can start, and their function is known to be short.
+    """
+    pool.submit(evaluate, "x", 0).result()
+    gate: swarm.Future[Any] = swarm.Future("gate", lambda: None)
+    futures = [gate]
+    for step in steps:
+        futures.append(pool.submit(evaluate, step, futures[-1]))
+    first = pool.submit(evaluate, "x", start)
+    first.result()
+    gate._resolve(first._remote_value())
+    return futures[1:]
+
+
+def evaluate(expression: str, x: Any) -> Any:
+    return eval(expression, {"x": x, "os": os})
+
+
+def test_chain_of_futures_takes_few_round_trips() -> None:
+    spy = mock.patch.object(
+        RemoteJob, "read_task", autospec=True, side_effect=RemoteJob.read_task
+    )
+    with swarm.Executor() as pool, spy as read_task:
+        futures = submit_chain(pool, 0, ["x + 1"] * 100)
+        assert [it.result() for it in futures] == list(range(1, 101))
+    assert read_task.call_count < 50
+
+
+@pytest.mark.variants_in_full
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [("x // 0", ZeroDivisionError), ("os._exit(1)", swarm.WorkerCrashError)],
+)
+def test_failure_in_a_chain_fails_the_calls_after_it(
+    step: str, error: type[Exception]
+) -> None:
+    with swarm.Executor() as pool:
+        first, *rest = submit_chain(pool, 0, ["x + 1", step, "x + 1", "x + 1"])
+    assert first.result() == 1
+    assert [type(it.exception()) for it in rest] == [error] * 3
+
+
+def test_call_in_a_chain_gets_its_own_copy_of_a_large_result() -> None:
+    with swarm.Executor() as pool:
+        steps = ["bytearray(x)", "x.append(1) or x", "len(x)"]
+        futures = submit_chain(pool, 2_000_000, steps)
+    assert len(futures[0].result()) == 2_000_000
+    assert futures[2].result() == 2_000_001
+
+
+def test_call_in_a_chain_gets_the_file_that_its_argument_names(
+    scratch_directory: Path,
+) -> None:
+    path = scratch_directory / "outside-the-project"
+    path.write_text("content")
+    with swarm.Executor() as pool:
+        steps = ["bytes(x).decode()", "open(x).read()"]
+        futures = submit_chain(pool, list(bytes(path)), steps)
+    assert futures[1].result() == "content"

@@ -18,7 +18,7 @@ import threading
 import weakref
 from collections.abc import Iterable
 from concurrent.futures import CancelledError
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from . import _node
@@ -39,6 +39,8 @@ LOOKAHEAD_SECONDS = 1
 # Short calls are batched into tasks of about this duration. A task has 4 ms of overhead.
 TARGET_BATCH_SECONDS = 0.15
 BATCH_CALLS_MAX = 2000
+# A call that waits for only one future joins its batch, with up to this many before it.
+CHAINED_CALLS_MAX = 64
 # Calls are batched only while this many batches per slot remain, so that a call that is
 # unexpectedly slow holds up few others.
 QUEUED_BATCHES_PER_SLOT = 6
@@ -74,10 +76,15 @@ class QueuedCall:
 
 @dataclass(eq=False)
 class Task:
-    """A batch of calls, and how long it is expected to take."""
+    """A batch of calls, and how long it is expected to take.
+
+    Attributes:
+        followers: The calls that get the result of the call before them.
+    """
 
     calls: list[QueuedCall]
     seconds: float
+    followers: set[QueuedCall] = field(default_factory=set)
 
 
 class Dispatcher:
@@ -90,6 +97,8 @@ class Dispatcher:
         self._ready: collections.deque[QueuedCall] = collections.deque()
         # The calls that wait for futures among their arguments, and for how many.
         self._blocked: dict[QueuedCall, int] = {}
+        # For a future, the first call that waits for no other.
+        self._followers: dict[Future[Any], QueuedCall] = {}
         self._in_flight: set[Task] = set()
         self._jobs: dict[str, RemoteJob] = {}
         self._seconds_by_function: dict[str, float] = {}
@@ -116,6 +125,8 @@ class Dispatcher:
             _node.state.unfinished.add(self)
             if dependencies:
                 self._blocked[queued] = len(dependencies)
+                if len(dependencies) == 1:
+                    self._followers.setdefault(next(iter(dependencies)), queued)
             else:
                 self._ready.append(queued)
                 if self._is_dispatching:
@@ -177,6 +188,8 @@ class Dispatcher:
         # A failed dependency is handled on the dispatcher's thread. Doing it here would
         # recurse through a long chain of calls.
         with self._changed:
+            if len(queued.call.futures) == 1:
+                self._followers.pop(next(iter(queued.call.futures.values())), None)
             if queued not in self._blocked:
                 return
             self._blocked[queued] -= 1
@@ -282,7 +295,23 @@ class Dispatcher:
             else:
                 task.calls.append(queued)
                 task.seconds += estimate
+                self._take_followers(task)
         return task
+
+    def _take_followers(self, task: Task) -> None:
+        """Add the chain of short calls that waits for a task's last one, to save round trips."""
+        for _ in range(CHAINED_CALLS_MAX):
+            follower = self._followers.get(task.calls[-1].future)
+            if not follower or follower not in self._blocked:
+                return
+            if task.seconds + self._estimate(follower) > TARGET_BATCH_SECONDS:
+                return
+            del self._blocked[follower]
+            if not follower.future.set_running_or_notify_cancel():
+                return
+            task.calls.append(follower)
+            task.followers.add(follower)
+            task.seconds += self._estimate(follower)
 
     def _estimate(self, queued: QueuedCall) -> float:
         """Return the expected seconds of a call. Infinity keeps it out of any batch."""
@@ -460,10 +489,14 @@ class Dispatcher:
                     self.broken = call.result
             is_accepted = self._accepts_returns and cancellations == self._cancellations
             if is_accepted:
-                self._ready.extendleft(reversed(unfinished))
+                self._blocked |= {it: 1 for it in unfinished if it in task.followers}
+                ready = [it for it in unfinished if it not in task.followers]
+                self._ready.extendleft(reversed(ready))
         self._wake()
         for queued, call in finished:
-            queued.future._resolve(call.result)
+            # The result that a follower has used may have failed to arrive here.
+            error = dependency_error(queued.call) if queued in task.followers else None
+            queued.future._resolve(call.result if error is None else error)
         if not is_accepted:
             cancel_all(unfinished)
 

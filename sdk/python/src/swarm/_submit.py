@@ -143,9 +143,10 @@ class JobSubmitter:
         max_parallel: int | None = None,
         skips_upload: bool = False,
     ) -> PreparedJob:
-        """Build one job with a task for each batch. The calls' futures must be done.
+        """Build one job with a task for each batch.
 
-        If the calls fork and join, each later generation has at most ``fork_join_tasks`` tasks.
+        A future among a call's arguments must be done, or be that of the call before it. If
+        the calls fork and join, each later generation has at most ``fork_join_tasks`` tasks.
         With ``skips_upload``, the job can only be compared with another.
 
         Raises:
@@ -238,7 +239,7 @@ class JobSubmitter:
             for part in call.parts:
                 self.modules |= part.modules
                 blobs.update(part.blobs)
-            for future in call.futures.values():
+            for future in filter(Future.done, call.futures.values()):
                 self.modules |= future._remote_value().outputs.modules
         self.connection.pool.upload(blobs)
 
@@ -538,7 +539,9 @@ class TaskEncoder:
         payload = _wire.Payload(encode_part(pickled.data), buffers)
         return self.payloads.setdefault(payload, payload)
 
-    def encode_result(self, future: Future[Any]) -> _wire.Payload:
+    def encode_result(self, future: Future[Any]) -> _wire.Payload | None:
+        if not future.done():
+            return None
         value = future._remote_value()
 
         def encode_part(part: _wire.Part) -> _wire.Part:
@@ -600,7 +603,7 @@ def paths_of(calls: Sequence[CapturedCall]) -> set[_paths.CallPaths]:
     for call in calls:
         paths.add(call.argument_paths)
         paths.update(part.paths for part in call.parts)
-        for future in call.futures.values():
+        for future in filter(Future.done, call.futures.values()):
             if (value := future._remote_value()).is_small:
                 paths.add(_paths.in_arguments([value.load()]))
     return paths - {_paths.NO_PATHS}

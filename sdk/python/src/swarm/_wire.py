@@ -199,15 +199,21 @@ class WireCall(NamedTuple):
         body: The function, the positional arguments, and the items of the keyword arguments.
         definitions: The functions and classes that the other payloads refer to.
         arguments: Large objects that `body` refers to, which other calls may share.
-        results: The results of the futures that the other payloads refer to.
+        results: The results of the futures that the other payloads refer to. ``None`` stands
+            for that of the previous call in the task.
         context: ``None`` keeps the context of the previous call.
     """
 
     body: Payload
     definitions: Definitions | None
     arguments: dict[int, Payload]
-    results: dict[int, Payload]
+    results: dict[int, Payload | None]
     context: CallerContext | None
+
+    @property
+    def needs_previous(self) -> bool:
+        """Whether it can run only right after the previous call."""
+        return None in self.results.values()
 
 
 class WorkspaceSettings(NamedTuple):

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from .. import _settings, _wire
+from .. import _paths, _settings, _wire
 from .._errors import SerializationError, failing_after_refusal
 from .._library_objects import reduce_irregular_array, reduce_swapped_array
 from .context import InheritedContext
@@ -266,6 +266,8 @@ class CallRunner:
         is_stale = False
         try:
             for index in request.indexes:
+                if task.calls[index].needs_previous:
+                    break
                 finished = self.initialize(task) or self.run_at(task, index)
                 self.connection.send(finished)
                 seconds += finished.outcome.seconds
@@ -311,7 +313,17 @@ class CallRunner:
             reason = scheduled.aborted
             details = f"a call of `{scheduled.call.name}` did not return: {reason}"
             return CallFinished(_wire.CallOutcome("crashed", details=details))
-        return self.run(task, task.calls[index], scheduled)
+        following = task.calls[index + 1 : index + 2]
+        if not (following and following[0].needs_previous):
+            return self.run(task, task.calls[index], scheduled)
+
+        def pass_on(value: Any, payload: _wire.Payload) -> None:
+            # Only the caller can send the files that a value names.
+            if _paths.in_arguments([value]) == _paths.NO_PATHS:
+                results = dict.fromkeys(following[0].results, payload)
+                task.calls[index + 1] = following[0]._replace(results={**results})
+
+        return self.run(task, task.calls[index], on_return=pass_on)
 
     def run(
         self,
@@ -320,6 +332,7 @@ class CallRunner:
         scheduled: ScheduledCall | None = None,
         *,
         is_initializer: bool = False,
+        on_return: Callable[[Any, _wire.Payload], None] | None = None,
     ) -> CallFinished:
         """Load and run one call, whatever it raises."""
         global current
@@ -349,6 +362,8 @@ class CallRunner:
                     value = loaded.function(*loaded.args, **loaded.kwargs)
                     payload = serialize_result(None if is_initializer else value, task)
                     outcome = _wire.CallOutcome("returned", payload)
+                    if on_return:
+                        on_return(value, payload)
         except StaleProcessError:
             raise
         except BaseException as raised:

@@ -185,6 +185,7 @@ class References:
             return self.definitions.members[~key]
         if key not in self.objects:
             payload = self.call.arguments.get(key) or self.call.results[key]
+            assert payload
             self.objects[key] = self.unpickle(payload)
         return self.objects[key]
 

@@ -248,5 +248,5 @@ def make_replayable(
     definitions = call.definitions and call.definitions._replace(
         payload=task.embed_own_blobs(call.definitions.payload)
     )
-    results = {key: task.embed_own_blobs(it) for key, it in call.results.items()}
+    results = {key: it and task.embed_own_blobs(it) for key, it in call.results.items()}
     return ReplayableCall(name, body, arguments, (definitions, results))

@@ -134,6 +134,8 @@ class Supervisor:
         budget = task.settings.batch_seconds_max or math.inf
         can_reset = not task.settings.workspace.is_in_place
         while len(finished) < len(task.calls) and budget > 0:
+            if task.calls[len(finished)].needs_previous:
+                break
             if self.process and self.process.has_exited():
                 self.retire_process(grace_seconds=0)
             if not self.process:
