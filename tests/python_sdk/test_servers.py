@@ -152,10 +152,24 @@ def test_chained_calls_share_jobs_that_succeed(
     assert {job["state"] for job in jobs} == {"done"}
 
 
-def test_calls_with_side_effects_get_jobs(
-    cluster: Cluster, streamed: mock.Mock
+def test_calls_keep_to_jobs_once_a_node_has_not_served_them(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with swarm.Executor(network=True) as pool:
+    # A node of an older version does not know the label either.
+    monkeypatch.setattr(_servers, "ROUTER_LABEL", "unknown")
+    with swarm.Executor() as pool:
+        assert [evaluate(pool, str(it)) for it in range(10)] == list(range(10))
+    assert sum("unknown" in job.get("labels", ()) for job in cluster.jobs()) == 1
+
+
+@pytest.mark.variants_in_full
+@pytest.mark.parametrize(
+    "options", [{"network": True}, {"keep": "1h"}, {"max_workers": 1}], ids=str
+)
+def test_calls_keep_their_jobs(
+    cluster: Cluster, streamed: mock.Mock, options: dict[str, Any]
+) -> None:
+    with swarm.Executor(**options) as pool:
         assert [evaluate(pool, "1") for _ in range(5)] == [1] * 5
     assert not streamed.called
 

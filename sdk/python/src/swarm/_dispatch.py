@@ -5,7 +5,7 @@ Invariants:
 - Only the dispatcher's thread submits jobs, so calls are sent in order.
 - No future is completed while the lock is held, because its callbacks may submit calls.
 
-See also: `_servers` runs the short batches that differ from the previous ones only in their calls.
+See also: `_held_slots` spares short batches their jobs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import contextlib
 import functools
 import math
 import threading
-import weakref
 from collections.abc import Iterable
 from concurrent.futures import CancelledError
 from dataclasses import dataclass, field
@@ -26,9 +25,10 @@ from ._capture import CapturedCall
 from ._client import Submission
 from ._errors import CallCancelledError, Error
 from ._future import Future
+from ._held_slots import HeldSlots
 from ._remote import RemoteJob, TaskRecord, TaskResult
 from ._results import InitializerError
-from ._servers import ServedBatch, ServerGroup
+from ._servers import BatchOwner
 from ._submit import JobSubmitter, PreparedJob
 
 # A slot has a task waiting behind the one that it runs.
@@ -50,11 +50,6 @@ BATCH_SECONDS_MAX = 1
 JOBS_IN_FLIGHT_MAX = 128
 # The weight of the latest call in the estimated duration of a function's calls.
 ESTIMATE_WEIGHT = 0.2
-# A longer batch gains little from a server, and gets a job.
-SERVED_SECONDS_MAX = 0.5
-# A node's limit on the size of a batch for a server, and half of its limit on their number.
-SERVED_BYTES_MAX = 512 << 10
-SERVERS_MAX = 128
 
 
 @dataclass(eq=False)
@@ -107,15 +102,7 @@ class Dispatcher:
         # Counts the calls of `cancel`, so that calls which return afterwards are dropped.
         self._cancellations = 0
         self._accepts_returns = True
-        # A single worker's state would be lost if a job arrived before its server has ended.
-        self._may_serve = not (
-            submitter.options.has_side_effects or submitter.options.max_workers == 1
-        )
-        # The functions whose results are large, or change files.
-        self._recorded_functions: set[str] = set()
-        self._latest_common_part: object = None
-        self._servers: ServerGroup | None = None
-        self._server_groups: weakref.WeakSet[ServerGroup] = weakref.WeakSet()
+        self.held_slots = HeldSlots(submitter)
         self._served_count = 0
 
     def add(self, queued: QueuedCall) -> None:
@@ -159,19 +146,12 @@ class Dispatcher:
             self._cancellations += 1
             submission = self._submission
             jobs = list(self._jobs.values())
-            groups = list(self._server_groups)
-        for group in groups:
-            group.cancel()
+        self.held_slots.cancel()
         if submission:
             submission.cancel()
         for job in jobs:
             with contextlib.suppress(Error):
                 job.cancel()
-
-    def release_slots(self) -> None:
-        """End the current servers once they have run their batches."""
-        if servers := self._servers:
-            servers.close()
 
     def _is_idle(self) -> bool:
         is_running = self._jobs or self._served_count
@@ -323,25 +303,9 @@ class Dispatcher:
         self, tasks: list[Task], slots: int, submission: Submission, cancellations: int
     ) -> None:
         """Give some tasks to servers if they suit them, and otherwise submit them as a job."""
-        batches = [[queued.call for queued in task.calls] for task in tasks]
-        is_servable = self._are_servable(tasks, slots)
         try:
-            if is_servable and self._servers and self._servers.is_open:
-                draft = self.submitter.prepare(batches, skips_upload=True)
-                if self._is_like_latest(draft) and self._serve(
-                    tasks, draft, slots, cancellations
-                ):
-                    return
-            self.release_slots()
-            prepared = self.submitter.prepare(batches)
-            if (
-                is_servable
-                and self._is_like_latest(prepared)
-                and self._open_servers(prepared)
-                and self._serve(tasks, prepared, slots, cancellations)
-            ):
+            if not (prepared := self._serve_or_prepare(tasks, slots, cancellations)):
                 return
-            self._latest_common_part = prepared.common_part()
             job = self.submitter.post(prepared, submission)
             with self._changed:
                 self._jobs[job.id] = job
@@ -357,57 +321,32 @@ class Dispatcher:
         if not _node.start_thread(follow):
             follow()
 
-    def _are_servable(self, tasks: list[Task], slots: int) -> bool:
-        if self._servers and self._servers.is_unusable:
-            self._may_serve = False
-        return (
-            self._may_serve
-            and min(slots, len(self._in_flight)) <= SERVERS_MAX
-            and all(task.seconds <= SERVED_SECONDS_MAX for task in tasks)
-            and not any(
-                queued.needs_job or queued.call.name in self._recorded_functions
-                for task in tasks
-                for queued in task.calls
-            )
-        )
-
-    def _is_like_latest(self, prepared: PreparedJob) -> bool:
-        """Return whether the servers for the latest job could run a job's tasks."""
-        return (
-            self._latest_common_part is not None
-            and prepared.common_part() == self._latest_common_part
-            and all(len(task.calls) <= SERVED_BYTES_MAX for task in prepared.tasks)
-        )
-
-    def _open_servers(self, template: PreparedJob) -> bool:
-        try:
-            self._servers = ServerGroup(self.submitter, template)
-        except Error:
-            return False
-        with self._changed:
-            self._server_groups.add(self._servers)
-        return True
-
-    def _serve(
-        self, tasks: list[Task], prepared: PreparedJob, slots: int, cancellations: int
-    ) -> bool:
-        """Give tasks to the current servers, and return whether they have taken them."""
-        assert self._servers
-        batches = [
-            ServedBatch(
-                encoded.calls,
+    def _serve_or_prepare(
+        self, tasks: list[Task], slots: int, cancellations: int
+    ) -> PreparedJob | None:
+        """Return the job of some tasks, unless servers have taken them."""
+        batches = [[queued.call for queued in task.calls] for task in tasks]
+        busy_slots = min(slots, len(self._in_flight))
+        needs_job = any(queued.needs_job for task in tasks for queued in task.calls)
+        if needs_job or not all(
+            self.held_slots.suit(batch, task.seconds, busy_slots)
+            for batch, task in zip(batches, tasks, strict=True)
+        ):
+            return self.held_slots.prepare_job(batches)
+        owners = [
+            BatchOwner(
                 functools.partial(self._receive_served, task, cancellations),
                 functools.partial(self._give_up_served, task, cancellations),
             )
-            for task, encoded in zip(tasks, prepared.tasks, strict=True)
+            for task in tasks
         ]
+        # Results may come before these are counted, but this thread keeps the executor busy.
+        if prepared := self.held_slots.send(batches, owners, slots):
+            return prepared
         self._count_served(len(tasks))
-        if not self._servers.add(batches, min(slots, SERVERS_MAX)):
-            self._count_served(-len(tasks))
-            return False
         if cancellations != self._cancellations:
-            self._servers.cancel()
-        return True
+            self.held_slots.cancel()
+        return None
 
     def _count_served(self, change: int) -> None:
         with self._changed:
@@ -418,13 +357,12 @@ class Dispatcher:
         self,
         task: Task,
         cancellations: int,
-        batch: ServedBatch,
         job: RemoteJob,
         index: int,
         record: TaskRecord,
     ) -> None:
-        if batch.is_recorded:
-            self._recorded_functions.update(it.call.name for it in task.calls)
+        if not record.get("is_streamed"):
+            self.held_slots.keep_to_jobs(it.call.name for it in task.calls)
         try:
             self._receive(task, job, index, record, cancellations)
         except Exception as error:

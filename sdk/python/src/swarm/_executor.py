@@ -260,7 +260,7 @@ class Executor(futures.Executor):
                 self._dispatcher.cancel_waiting(is_final=True)
             if wait:
                 self._dispatcher.wait()
-                self._dispatcher.release_slots()
+                self._dispatcher.held_slots.release()
         except KeyboardInterrupt:
             self.cancel()
             raise

@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from . import _node, _wire
 from ._client import DuplexRequest, Submission
@@ -34,20 +34,24 @@ LAST_BATCH_SECONDS = 0.75
 EXIT_TIMEOUT_SECONDS = 1
 
 
-@dataclass(eq=False)
-class ServedBatch:
-    """The encoded calls of a task.
+class BatchOwner(NamedTuple):
+    """What is told of a batch's end, by one call of either function.
 
     Attributes:
         receive: Gets the result, as a task of the server's job.
         give_up: Gets the error if there is no result, or ``None`` if the calls need a job.
-        is_recorded: Whether the result could not be streamed.
     """
 
-    calls: bytes
-    receive: Callable[[ServedBatch, RemoteJob, int, TaskRecord], None]
+    receive: Callable[[RemoteJob, int, TaskRecord], None]
     give_up: Callable[[Exception | None], None]
-    is_recorded: bool = False
+
+
+@dataclass(eq=False)
+class ServedBatch:
+    """The encoded calls of a task, and when a server first got them."""
+
+    calls: bytes
+    owner: BatchOwner
     sent_at: float = 0
 
 
@@ -66,7 +70,7 @@ class ServerGroup:
         self._submitter = submitter
         self._template = template
         self._pid = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._router = Router[ServedBatch]()
         self._jobs: dict[str, RemoteJob] = {}
         self._slots = 1
@@ -137,7 +141,7 @@ class ServerGroup:
         if count and not _node.start_thread(lambda: self._run_servers(count)):
             self._give_up_submission()
         for batch in returned:
-            run_in_background(functools.partial(batch.give_up, None))
+            run_in_background(functools.partial(batch.owner.give_up, None))
 
     def _send(self, commands: Sequence[tuple[int, ServedBatch | None]]) -> None:
         for stream, batch in commands:
@@ -174,7 +178,7 @@ class ServerGroup:
                 job = self._jobs[job_id]
         if finished:
             record = to_task_record(event)
-            run_in_background(lambda: batch.receive(batch, job, index, record))
+            run_in_background(lambda: batch.owner.receive(job, index, record))
 
     def _run_servers(self, count: int) -> None:
         """Submit a job of servers, and follow it."""
@@ -202,7 +206,7 @@ class ServerGroup:
                     router.on_ended((job_id, it), has_outcome=True) for it in remaining
                 ]
             for batch in filter(None, lost):
-                batch.give_up(error)
+                batch.owner.give_up(error)
 
     def _job_of_servers(self, count: int) -> PreparedJob:
         template = self._template
@@ -232,8 +236,7 @@ class ServerGroup:
                 router.abandon()
             batch = router.on_ended(server_id, has_outcome=has_outcome)
         if batch:
-            batch.is_recorded = True
-            run_in_background(lambda: batch.receive(batch, job, index, record))
+            run_in_background(lambda: batch.owner.receive(job, index, record))
 
     def _has_last_batch(self, server_id: ServerId) -> bool:
         server = self._router.servers.get(server_id)
@@ -252,9 +255,10 @@ def to_task_record(result: dict[str, Any]) -> TaskRecord:
     outputs = result.pop("outputs")
     return {
         **result,
+        "is_streamed": True,
         "state": "failed" if result["exit_code"] else "done",
         "inline_result": outputs.get(_wire.INLINE_RESULT_FILE)
-        or outputs[_wire.RESULTS_FILE],
+        or outputs.get(_wire.RESULTS_FILE),
         "outputs": [],
         "holders": [],
     }
