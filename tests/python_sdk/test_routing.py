@@ -63,7 +63,7 @@ class Simulation:
             yield self.add_batches
         for queue in [*self.replies.values(), *(it.events for it in self.attempts)]:
             if queue:
-                yield lambda queue=queue: queue.popleft()()
+                yield functools.partial(deliver_first, queue)
         for server in self.unfinished:
             if not self.live_attempts(server):
                 yield functools.partial(self.start_attempt, server)
@@ -166,6 +166,10 @@ class Simulation:
     def resolve(self, batch: int, *, with_result_of: int | None) -> None:
         assert batch == with_result_of
         self.departures[batch] += 1
+
+
+def deliver_first(queue: collections.deque[Step]) -> None:
+    queue.popleft()()
 
 
 class RouterThatTrustsSecondAttempts(Router[int]):

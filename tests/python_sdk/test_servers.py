@@ -1,6 +1,7 @@
 """An executor's short calls run on slots that it holds, and behave as in jobs of their own."""
 
 import concurrent.futures
+import io
 import os
 import signal
 from collections.abc import Iterator
@@ -196,7 +197,7 @@ def evaluate(pool: swarm.Executor, source: str) -> Any:
 
 def waiting_worker(capfd: pytest.CaptureFixture[str]) -> int:
     """Wait until a call of `WAIT_FOR_SIGNAL` has printed its line, and return its process id."""
-    printed = []
-    wait_until(lambda: printed.append(capfd.readouterr().err) or "".join(printed))
-    [line] = "".join(printed).splitlines()
+    printed = io.StringIO()
+    wait_until(lambda: printed.write(capfd.readouterr().err))
+    [line] = printed.getvalue().splitlines()
     return host_pid(int(line.removeprefix("waiting in ")))

@@ -188,8 +188,8 @@ class ServerGroup:
         except Exception:
             self._give_up_submission()
             return
-        job.may_follow = lambda index: self._has_last_batch((job_id, index))
         job_id, remaining = job.full_id, set(range(count))
+        job.may_follow = lambda index: self._has_last_batch((job_id, index))
         with self._routing() as router:
             self._jobs = {it: self._jobs[it] for it, _ in router.servers}
             self._jobs[job_id] = job

@@ -37,7 +37,7 @@ class ReplayableCall(NamedTuple):
     body: _wire.Payload
     arguments: dict[int, _wire.Payload]
     own_definitions: (
-        tuple[_wire.Definitions | None, dict[int, _wire.Payload]] | None
+        tuple[_wire.Definitions | None, dict[int, _wire.Payload | None]] | None
     ) = None
     history: tuple[RecordedJoin, ...] = ()
 
