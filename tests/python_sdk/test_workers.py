@@ -176,3 +176,19 @@ def test_pool_reports_the_calls_that_it_abandons(tmp_path: Path, ending: str) ->
             {ending}
     """
     assert "terminated with unfinished calls" in run_script(script, tmp_path).stderr
+
+
+def test_background_thread_starts_no_other_after_the_exit_handler(
+    tmp_path: Path,
+) -> None:
+    # Python 3.11.2 crashes if a thread is still starting when the interpreter shuts down.
+    script = """
+        import concurrent.futures
+
+        from swarm import _node
+
+        _node.finish()
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            result = threads.submit(_node.start_thread, int).result()
+    """
+    assert script_result(script, tmp_path) is False

@@ -21,7 +21,7 @@ CALLER = """
     def increment(value):
         return value + 1
 
-    with swarm.Executor() as executor:
+    with swarm.Executor(keep=sys.argv[1] or None) as executor:
         for line in sys.stdin:
             print(executor.submit(increment, int(line)).result(), flush=True)
 """
@@ -44,25 +44,36 @@ class TestThreeNodes:
     def prerequisites(cls):
         require_installed("count of syncs", ["strace"])
 
-    def test_call_makes_few_syncs_and_its_result_is_no_blob(self, cluster, tmp_path):
-        node_directory = cluster.data_directory("node1")
-        syncs = []
-        with subprocess.Popen(
-            [sys.executable, "-c", textwrap.dedent(CALLER)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            cwd=tmp_path,
-            env=os.environ | {"SWARM_NODE": str(node_directory)},
-            text=True,
-        ) as caller:
-            for value in range(WARMUP_CALLS + MEASURED_CALLS):
-                before = count_syncs(cluster)
-                print(value, file=caller.stdin, flush=True)
-                assert caller.stdout.readline() == f"{value + 1}\n"
-                syncs.append(count_syncs(cluster) - before)
+    def test_call_on_a_held_slot_makes_no_sync(self, cluster, tmp_path):
+        assert 0 in syncs_of_chained_calls(cluster, tmp_path, keep="")
 
-        assert 0 < statistics.median(syncs[WARMUP_CALLS:]) <= SYNCS_PER_CALL_MAX, syncs
+    def test_kept_call_makes_few_syncs_and_its_result_is_no_blob(
+        self, cluster, tmp_path
+    ):
+        syncs = syncs_of_chained_calls(cluster, tmp_path, keep="1h")
+
+        assert 0 < statistics.median(syncs) <= SYNCS_PER_CALL_MAX, syncs
         # A blob would cost another five trips between the nodes.
         job = cluster.jobs()[0]["job"]
-        task = NodeClient(node_directory).get(f"/v1/jobs/{job}/tasks?wait_ms=60000")
+        client = NodeClient(cluster.data_directory("node1"))
+        task = client.get(f"/v1/jobs/{job}/tasks?wait_ms=60000")
         assert "inline_result" in task and task["holders"] == []
+
+
+def syncs_of_chained_calls(cluster, directory, *, keep):
+    """Return the number of syncs during each call after the warm-up."""
+    syncs = []
+    with subprocess.Popen(
+        [sys.executable, "-c", textwrap.dedent(CALLER), keep],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        cwd=directory,
+        env=os.environ | {"SWARM_NODE": str(cluster.data_directory("node1"))},
+        text=True,
+    ) as caller:
+        for value in range(WARMUP_CALLS + MEASURED_CALLS):
+            before = count_syncs(cluster)
+            print(value, file=caller.stdin, flush=True)
+            assert caller.stdout.readline() == f"{value + 1}\n"
+            syncs.append(count_syncs(cluster) - before)
+    return syncs[WARMUP_CALLS:]

@@ -89,6 +89,9 @@ class ProcessState:
         # Acquired for good by whoever starts `watch_unread_errors`.
         self.unread_watcher = threading.Lock()
         self.is_exiting = False
+        # Held while a thread starts. Once `has_finished`, only the main thread starts any.
+        self.thread_start_lock = threading.RLock()
+        self.has_finished = False
         # The proof for calls that run in place, by working directory.
         self.proofs: dict[str, str] = {}
         self.ssh_proxies: dict[str, SshProxy] = {}
@@ -164,12 +167,17 @@ def temporary_connection() -> Connection:
 def start_thread(target: Callable[[], None]) -> bool:
     """Run a function on a background thread, and return whether that was possible.
 
-    Early releases of Python 3.12 cannot start threads once the main module has ended.
+    Early releases of Python 3.12 cannot start threads once the main module has ended. Those
+    of 3.11 crash if a thread is still starting when the interpreter shuts down.
     """
-    try:
-        threading.Thread(target=target, name="swarm", daemon=True).start()
-    except RuntimeError:
-        return False
+    with state.thread_start_lock:
+        is_main = threading.current_thread() is threading.main_thread()
+        if state.has_finished and not is_main:
+            return False
+        try:
+            threading.Thread(target=target, name="swarm", daemon=True).start()
+        except RuntimeError:
+            return False
     return True
 
 
@@ -200,6 +208,8 @@ def finish() -> None:
             connection.helper.close()
         for proxy in state.ssh_proxies.values():
             proxy.close()
+    with state.thread_start_lock:
+        state.has_finished = True
     if state.connection or state.temporary_connection:
         flush_regular_files()
 
