@@ -622,7 +622,8 @@ async fn background_download_yields_the_uplink_until_it_is_promoted() {
     let [source, copier, worker] = connected_nodes(NonZeroU64::new(10_000_000)).await;
     let copy = source.node.blobs.put(&random_bytes(12 << 20)).unwrap();
     let input = source.node.blobs.put(&random_bytes(8 << 20)).unwrap();
-    let endless = source.node.blobs.put(&vec![0; 64 << 20]).unwrap();
+    // Random, because compressible data would cross the limited link at once.
+    let endless = source.node.blobs.put(&random_bytes(32 << 20)).unwrap();
     let _copying = copier.start_fetch(copy, &source, Background);
     wait_until(async || copier.received() > 0).await;
 
