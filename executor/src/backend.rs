@@ -45,7 +45,7 @@ pub trait BatchProgressListener {
     /// standard output and standard error can be read while it runs.
     fn on_live_output(&mut self, output: [CaptureFileRegion; 2]);
 
-    /// Called after [`Self::on_live_output`] if the task is a traced command line.
+    /// Called after [`Self::on_live_output`] if the task is traced.
     fn on_live_accesses(&mut self, _log: crate::LiveAccessLog) {}
 
     /// Called when the running task is slow, with the results of the tasks that finished before it.

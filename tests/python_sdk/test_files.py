@@ -189,15 +189,16 @@ def test_unread_error_is_printed_while_the_program_waits_for_its_effect(
         import io, multiprocessing, sys, time, swarm._node
         swarm._node.UNREAD_NOTICE_SECONDS = 0.1
         sys.stderr = io.StringIO()
-        context = multiprocessing.get_context("fork")
-        with context.Manager() as manager, swarm.Pool(1) as pool:
-            unread = pool.map_async(manager.Queue().put, [1])
+        with swarm.Pool(1) as pool:
+            unread = pool.map_async(multiprocessing.Pipe()[0].send, [1])
             while not sys.stderr.getvalue():
                 time.sleep(0.02)
         print(sys.stderr.getvalue())
     """
     printed = run_script(script, directory).stdout
-    assert "has not been read yet" in printed and "multiprocessing.managers" in printed
+    assert (
+        "has not been read yet" in printed and "multiprocessing.connection" in printed
+    )
 
 
 @pytest.mark.full

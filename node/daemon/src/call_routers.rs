@@ -9,7 +9,7 @@
 //!   closes, once the server's task has its recorded outcome.
 //!
 //! See also: `runner::server` runs the batches; `network::call_streams` and `api::call_routers` carry
-//! them; decision 0226.
+//! them; `runner::caller_socket` uses the same streams for locks and queues; decision 0226.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,7 +21,9 @@ use swarm_protocol::{Hash, JobId, JobSpec};
 use tokio::sync::mpsc;
 
 /// The label whose value is the id of a job's router.
-const ROUTER_LABEL: &str = "call-router";
+pub(crate) const ROUTER_LABEL: &str = "call-router";
+/// The label whose value is the id of the router through which calls reach their caller's objects.
+pub(crate) const SHARED_OBJECTS_LABEL: &str = "shared-objects";
 /// Size limit of a batch, and of its result. Either fits in a frame between nodes.
 pub(crate) const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of streams to one node's routers. Each takes a permit for requests of peers, and
@@ -43,7 +45,7 @@ pub(crate) struct ServerGreeting {
 }
 
 /// What a persistent worker has made of a batch that changed no file.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct BatchResult {
     pub(crate) exit_code: i32,
     pub(crate) outputs: BTreeMap<String, ByteBuf>,
@@ -92,9 +94,9 @@ pub(crate) struct CallRouter {
     routers: CallRouters,
 }
 
-/// The router that a job's tasks serve, if any.
-pub(crate) fn router_of(job: &JobSpec) -> Option<RouterId> {
-    Hash::from_hex(job.options.labels.get(ROUTER_LABEL)?).ok()
+/// The router that one of a job's labels names, if any.
+pub(crate) fn router_of(job: &JobSpec, label: &str) -> Option<RouterId> {
+    Hash::from_hex(job.options.labels.get(label)?).ok()
 }
 
 pub(crate) fn new_stream() -> (ServerEnd, RouterEnd) {

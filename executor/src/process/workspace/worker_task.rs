@@ -75,6 +75,9 @@ impl WorkspaceTaskRunner<'_> {
             self.worker.stop();
         }
         let (mut state, replaced) = self.prepare_workspace(task)?;
+        if let Some(log) = state.tree.live_access_log() {
+            (self.on_live_accesses)(log);
+        }
         let is_replaced = |path: &_| replaced.contains_ancestor_of(path);
         if let Some(init_pid) = self.worker.init_pid()
             && !replaced.is_empty()

@@ -96,6 +96,10 @@ impl<'a> ChangeDeliverer<'a> {
             .collect())
     }
 
+    pub(super) fn has_missed_so_far(&mut self, request: &DeliverRequest) -> Result<bool, ApiError> {
+        self.with_writer(request, TaskChangeWriter::has_missed_so_far)
+    }
+
     fn with_writer<T>(
         &mut self,
         request: &DeliverRequest,

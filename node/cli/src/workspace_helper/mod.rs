@@ -45,6 +45,8 @@ enum HelperRequest {
     Deliver(Box<DeliverRequest>),
     /// Asks to which files the same request would append as a `Deliver`.
     ListAppends(Box<DeliverRequest>),
+    /// Asks whether a running task has missed a file. Its changes are only its access log.
+    CheckRunning(Box<DeliverRequest>),
     Pack(Box<PackSoftwareRequest>),
 }
 
@@ -71,6 +73,9 @@ enum HelperResult {
     Delivered(DeliverResponse),
     Appends {
         paths: Vec<ByteString>,
+    },
+    Checked {
+        has_missed: bool,
     },
     /// The value of the job file key `environment`.
     Packed(JobFileTable),
@@ -134,6 +139,9 @@ fn handle_requests(node: &BlockingNodeClient) -> io::Result<()> {
             HelperRequest::ListAppends(request) => deliverer
                 .list_appends(&request)
                 .map(|paths| HelperResult::Appends { paths }),
+            HelperRequest::CheckRunning(request) => deliverer
+                .has_missed_so_far(&request)
+                .map(|has_missed| HelperResult::Checked { has_missed }),
             HelperRequest::Pack(request) => pack(node, *request).map(HelperResult::Packed),
         });
         match reply(&result.map_or_else(HelperReply::Error, HelperReply::Result)) {

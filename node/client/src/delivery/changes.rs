@@ -276,6 +276,26 @@ impl TaskChangeWriter {
         Ok(appends.map(|it| it.path.clone()).collect())
     }
 
+    /// Whether the access log of a task that is still running shows a miss. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read.
+    pub fn has_missed_so_far(&mut self, changes: &TaskResultChanges<'_>) -> Result<bool, ApiError> {
+        let report = WorkspaceReport::read_header(&mut self.open_archive(changes)?)
+            .map_err(|error| library_error(ErrorCode::Failed, &error, None))?;
+        let (Some((checker, _)), Some((_, task)), Some(log)) = (
+            &mut self.checker,
+            self.workspace.task(changes.task),
+            &report.accesses,
+        ) else {
+            return Ok(false);
+        };
+        Ok(!checker
+            .check_running(self.workspace.manifest(), task, log)
+            .is_empty())
+    }
+
     fn open_archive(&self, changes: &TaskResultChanges<'_>) -> Result<TaskResultReader, ApiError> {
         Ok(TaskResultReader::new(
             Arc::clone(&self.downloader),

@@ -55,6 +55,7 @@ pub(super) struct TaskBatchRunner<'a> {
     context: BatchSlotResources<'a>,
     lease_checkpoints: Option<&'a Arc<LeaseCheckpoints>>,
     router: Option<&'a RouterConnector>,
+    shared_objects: Option<&'a RouterConnector>,
     /// Set while the batch's only task serves calls.
     server: Option<ServerSession>,
     /// The checkpoints of the batch's only task.
@@ -96,6 +97,7 @@ impl<'a> TaskBatchRunner<'a> {
             context,
             lease_checkpoints: request.checkpoints.as_ref(),
             router: request.router.as_ref(),
+            shared_objects: request.shared_objects.as_ref(),
             server: None,
             checkpoints: None,
             cancel_handle: None,
@@ -120,7 +122,15 @@ impl<'a> TaskBatchRunner<'a> {
                     action.inputs.task_links.extend(calls);
                     self.stage.stage_action(action, backend.directories())
                 });
-            let started = staged.and_then(|staged| {
+            let started = staged.and_then(|mut staged| {
+                if let Some(router) = self.shared_objects {
+                    let (logs, key) = (
+                        self.context.live_logs.clone(),
+                        self.stage.task_key(task.index),
+                    );
+                    let read_log = Arc::new(move || logs.accesses(key));
+                    staged.1.listen_for_calls(router, task.index, read_log)?;
+                }
                 self.stage.record_in_place_start(task.index)?;
                 Ok((staged, self.start_checkpoints(task)?))
             });

@@ -30,6 +30,7 @@ use super::server::RouterConnector;
 use super::slots::WorkRequest;
 use super::stage::{LeasePrepareFailure, LeasePrepareFailureKind, PreparedStage};
 use super::tasks::LeasedTaskQueue;
+use crate::call_routers::{ROUTER_LABEL, SHARED_OBJECTS_LABEL};
 use crate::core::activity_log::lease_span;
 
 /// Interval between outcome reports while a lease runs. Reports are batched because each one also
@@ -330,7 +331,9 @@ impl LeasedBatchRunner {
             .lease_checkpoints(&self.batch, &self.tasks)
             .await;
         self.tasks.mark_dispatched();
-        let router = RouterConnector::new(&self.batch, &self.runner.0.services.connect_to_router);
+        let connect = &self.runner.0.services.connect_to_router;
+        let [router, shared_objects] = [ROUTER_LABEL, SHARED_OBJECTS_LABEL]
+            .map(|label| RouterConnector::new(&self.batch, label, connect));
         let (done_guard, mut slots_done) = mpsc::channel(1);
         let work_request = |done| WorkRequest {
             stage: Arc::clone(&stage),
@@ -338,6 +341,7 @@ impl LeasedBatchRunner {
             blobs: self.runner.0.stages.blobs.with_guard(guard),
             checkpoints: checkpoints.clone(),
             router: router.clone(),
+            shared_objects: shared_objects.clone(),
             done,
         };
         for _ in 0..slots {

@@ -21,6 +21,7 @@
 
 mod batch;
 mod cache;
+mod caller_socket;
 mod generic_resources;
 mod idle_workers;
 mod in_place;

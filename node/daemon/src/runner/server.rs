@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::executor::block_on;
+use futures::future::BoxFuture;
 use swarm_protocol::{InputFile, InputFileSource, InputStagingMode, LeasedTaskBatch, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
@@ -29,7 +30,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The input file in which a persistent worker finds its batch.
 const BATCH_FILE: &str = "batch";
 
-/// Starts the sessions of one lease's tasks.
+/// Opens the streams from one lease's tasks to a router.
 #[derive(Clone)]
 pub(super) struct RouterConnector {
     submitter: NodeId,
@@ -37,7 +38,7 @@ pub(super) struct RouterConnector {
     greeting: ServerGreeting,
     connect: Arc<ConnectToRouterFn>,
     /// Slot threads are outside the runtime, which has the timers.
-    runtime: Handle,
+    pub(super) runtime: Handle,
 }
 
 /// A task with an open stream to its router.
@@ -50,13 +51,17 @@ pub(super) struct ServerSession {
 }
 
 impl RouterConnector {
-    /// Returns `None` unless the lease's tasks are servers.
-    pub(super) fn new(lease: &LeasedTaskBatch, connect: &Arc<ConnectToRouterFn>) -> Option<Self> {
+    /// Returns `None` unless the job names a router in this `label`.
+    pub(super) fn new(
+        lease: &LeasedTaskBatch,
+        label: &str,
+        connect: &Arc<ConnectToRouterFn>,
+    ) -> Option<Self> {
         let stage = lease
             .spec
             .stages
             .get(usize::from(lease.lease.shard.stage))?;
-        let router = router_of(&lease.spec).filter(|_| stage.has_inline_results())?;
+        let router = router_of(&lease.spec, label).filter(|_| stage.has_inline_results())?;
         Some(Self {
             submitter: lease.spec.submitter,
             greeting: ServerGreeting {
@@ -69,14 +74,18 @@ impl RouterConnector {
         })
     }
 
-    /// Blocks. A task that cannot reach its router runs as an ordinary one, as on an older node.
-    pub(super) fn connect(&self, task: DequeuedTask) -> Option<ServerSession> {
+    pub(super) fn open_stream(&self, task: u32) -> BoxFuture<'static, Option<ServerEnd>> {
         let greeting = ServerGreeting {
-            task: task.index,
+            task,
             ..self.greeting
         };
+        (self.connect)(self.submitter, greeting)
+    }
+
+    /// Blocks. A task that cannot reach its router runs as an ordinary one, as on an older node.
+    pub(super) fn connect(&self, task: DequeuedTask) -> Option<ServerSession> {
         let started_at = Instant::now();
-        let connecting = (self.connect)(self.submitter, greeting);
+        let connecting = self.open_stream(task.index);
         let stream = wait_at_most(&self.runtime, CONNECT_TIMEOUT, connecting)?;
         Some(ServerSession {
             task,

@@ -21,7 +21,7 @@ import types
 import uuid
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 from . import _paths, _wire
@@ -37,6 +37,7 @@ from ._pickle import (
     StableArrays,
     pickling_error,
 )
+from ._shared_objects import SharedObjects
 from ._variables import RemainingVariables, UnsentValue, UsedVariables
 from ._workspace import InheritedState
 
@@ -80,6 +81,7 @@ class CapturedCall:
         inherited: The working directory and variables with which it runs.
         argument_paths: Its arguments that may name files.
         reuse_key: The digests of its function and its arguments, if it may be reused.
+        id: Tells it from the other calls of this process.
     """
 
     name: str
@@ -90,6 +92,7 @@ class CapturedCall:
     inherited: InheritedState
     argument_paths: _paths.CallPaths = _paths.NO_PATHS
     reuse_key: tuple[str, str] | None = None
+    id: int = field(default_factory=itertools.count().__next__)
 
     @property
     def parts(self) -> list[Pickled]:
@@ -121,6 +124,7 @@ class CallCapturer:
             worker for the calls of other capturers.
         would_fork: Whether a local pool would fork its workers.
         inherits_state: Whether calls get warning filters, log levels and the variables of modules.
+        shared_objects: Takes the locks and queues. Without it, they are refused.
 
     Attributes:
         unsent_values: The variables that cannot be pickled.
@@ -128,6 +132,7 @@ class CallCapturer:
         generation: Raising this gives later calls fresh global variables, unless their
             functions use `functools.cache`.
         converts_arrays: Whether arguments get the arrays of pickle's default protocol.
+        copies_thread_locks: Whether arguments are those that a fork would inherit.
     """
 
     def __init__(
@@ -138,7 +143,10 @@ class CallCapturer:
         shares_caches: bool = False,
         would_fork: bool = False,
         inherits_state: bool = True,
+        shared_objects: SharedObjects | None = None,
     ) -> None:
+        self.shared_objects = shared_objects
+        self.copies_thread_locks = False
         self.pool = pool
         self.script = script
         self.unsent_values: dict[_wire.VariableKey, UnsentValue] = {}
@@ -173,6 +181,7 @@ class CallCapturer:
             self.unsent_values,
             would_fork=self._would_fork,
             sends_modules=self.inherits_state,
+            shared_objects=self.shared_objects,
         )
 
 
@@ -347,6 +356,8 @@ class CapturePass:
             is_self_contained=is_self_contained,
             variables=self._capturer.new_variables(),
             converts_arrays=self._capturer.converts_arrays,
+            shared_objects=self._capturer.shared_objects,
+            copies_thread_locks=self._capturer.copies_thread_locks,
         )
 
 

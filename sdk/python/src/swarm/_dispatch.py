@@ -15,6 +15,7 @@ import contextlib
 import functools
 import math
 import threading
+import time
 from collections.abc import Iterable
 from concurrent.futures import CancelledError
 from dataclasses import dataclass, field
@@ -44,6 +45,10 @@ CHAINED_CALLS_MAX = 64
 # Calls are batched only while this many batches per slot remain, so that a call that is
 # unexpectedly slow holds up few others.
 QUEUED_BATCHES_PER_SLOT = 6
+# While all slots are busy and calls keep arriving, they are collected for up to this long. Small
+# batches would take the interpreter from the loop that submits them.
+COLLECTING_SECONDS_MAX = 0.1
+ARRIVAL_GAP_SECONDS = 0.002
 # A worker hands back the rest of a batch that has taken this long.
 BATCH_SECONDS_MAX = 1
 # Each job in flight has a connection to the node, which accepts 512.
@@ -205,19 +210,33 @@ class Dispatcher:
     def _dispatch_once(self) -> None:
         slots = self.submitter.count_slots()
         submission = Submission(self.submitter.connection.client)
+        is_burst = self._collect_burst(slots)
         failed: list[tuple[QueuedCall, BaseException]] = []
         with self._changed:
             if self._ready and not self._has_room(slots):
                 # The timeout lets new nodes be noticed.
                 self._changed.wait(LOOKAHEAD_SECONDS)
                 return
-            tasks = self._take_tasks(slots, failed)
+            tasks = self._take_tasks(slots, failed, is_burst=is_burst)
             cancellations = self._cancellations
             self._submission = submission if tasks else None
         if tasks:
             self._start(tasks, slots, submission, cancellations)
         for queued, error in failed:
             queued.future._resolve(error)
+
+    def _collect_burst(self, slots: int) -> bool:
+        """Wait while a loop is submitting calls, and return whether one is."""
+        deadline = time.monotonic() + COLLECTING_SECONDS_MAX
+        count = first_count = len(self._ready)
+        while (count > 1 and len(self._in_flight) >= slots) or count > first_count:
+            time.sleep(ARRIVAL_GAP_SECONDS)
+            previous, count = count, len(self._ready)
+            if count <= previous:
+                break
+            if time.monotonic() > deadline:
+                return True
+        return False
 
     def _task_limits(self, slots: int) -> tuple[int, int]:
         """Return how many tasks may be in flight: of any duration, and of short ones."""
@@ -237,11 +256,15 @@ class Dispatcher:
         return is_room and len(self._jobs) < JOBS_IN_FLIGHT_MAX
 
     def _take_tasks(
-        self, slots: int, failed: list[tuple[QueuedCall, BaseException]]
+        self,
+        slots: int,
+        failed: list[tuple[QueuedCall, BaseException]],
+        *,
+        is_burst: bool,
     ) -> list[Task]:
         """Move calls in flight. Those that cannot run are added to `failed` instead."""
         limit, short_limit = self._task_limits(slots)
-        batches = QUEUED_BATCHES_PER_SLOT * min(slots, limit)
+        batches = (1 if is_burst else QUEUED_BATCHES_PER_SLOT) * min(slots, limit)
         size_max = min(BATCH_CALLS_MAX, max(1, len(self._ready) // batches))
         seconds = sum(task.seconds for task in self._in_flight)
         tasks = []
@@ -406,7 +429,17 @@ class Dispatcher:
     ) -> None:
         repeat_count = max(queued.repeat_count for queued in task.calls)
         may_repeat = self.submitter.may_repeat(repeat_count)
-        result = job.read_task(index, record, len(task.calls), may_repeat=may_repeat)
+        shared = self.submitter.shared_objects
+        has_effects = bool(
+            shared and any(shared.has_effects(it.call.id) for it in task.calls)
+        )
+        result = job.read_task(
+            index,
+            record,
+            len(task.calls),
+            may_repeat=may_repeat,
+            has_effects=has_effects,
+        )
         self._finish_task(task, result, cancellations)
 
     def _finish_task(self, task: Task, result: TaskResult, cancellations: int) -> None:
@@ -434,6 +467,11 @@ class Dispatcher:
         for queued, call in finished:
             # The result that a follower has used may have failed to arrive here.
             error = dependency_error(queued.call) if queued in task.followers else None
+            if shared := self.submitter.shared_objects:
+                repetition = shared.finish_call(queued.call.id, call.attempt)
+                # A call that has failed keeps its own error.
+                if error is None and not isinstance(call.result, BaseException):
+                    error = repetition
             queued.future._resolve(call.result if error is None else error)
         if not is_accepted:
             cancel_all(unfinished)

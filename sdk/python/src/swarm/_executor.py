@@ -11,6 +11,7 @@ import multiprocessing.context
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from types import BuiltinFunctionType, FunctionType, TracebackType
@@ -23,6 +24,7 @@ from ._errors import SerializationError
 from ._future import Future
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._own_modules import is_global
+from ._shared_objects import SharedObjects
 from ._submit import JobSubmitter
 from ._wire import ChunkCall, function_name
 
@@ -132,9 +134,12 @@ class Executor(futures.Executor):
             dask.config.set({"dataframe.shuffle.method": "tasks"})
         connection = _node.connect()
         would_fork = _settings.would_fork(mp_context)
+        script = options.main_script()
+        shared = SharedObjects(connection, imports_script=script is not None)
         self._capturer = CallCapturer(
             connection.pool,
-            options.main_script(),
+            script,
+            shared_objects=shared,
             would_fork=would_fork,
             inherits_state=would_fork,
         )
@@ -146,12 +151,20 @@ class Executor(futures.Executor):
             has_own_workers=True,
             would_fork=would_fork,
             is_new_pool=False,
+            shared_objects=shared,
         )
+        # At exit, calls may still be running.
+        weakref.finalize(submitter, shared.close).atexit = False
         if initializer is not None:
             # Its own capturer leaves the directory and variables to be read at the first call.
-            initializer_pass = CallCapturer(
-                connection.pool, self._capturer.script, inherits_state=would_fork
-            ).start_pass()
+            capturer = CallCapturer(
+                connection.pool,
+                script,
+                inherits_state=would_fork,
+                shared_objects=shared,
+            )
+            capturer.copies_thread_locks = would_fork
+            initializer_pass = capturer.start_pass()
             submitter.initializer = initializer_pass.capture(initializer, initargs, {})
             if (error := dependency_error(submitter.initializer)) is not None:
                 raise error

@@ -10,6 +10,7 @@ SYNCHRONIZATION_REMEDY = (
     "calls share no memory; return the data from each call, and combine or write it in the "
     "caller"
 )
+POOL_REMEDY = "use `swarm.Pool` or `swarm.Executor`, whose calls can reach this process"
 # Shared state that stops being shared on another machine: its module, class and remedy.
 MACHINE_LOCAL_CLASSES = [
     (
@@ -19,7 +20,7 @@ MACHINE_LOCAL_CLASSES = [
         '`shuffle="tasks"` to a bag; for a data frame, pass `shuffle_method="tasks"`, '
         "or create the `swarm.Executor` after `import dask` and before the data frame",
     ),
-    ("multiprocessing.managers", "BaseProxy", "return the data from the call instead"),
+    ("multiprocessing.managers", "BaseProxy", POOL_REMEDY),
     (
         "multiprocessing.connection",
         "Connection",
@@ -35,13 +36,14 @@ MACHINE_LOCAL_CLASSES = [
         "ShareableList",
         "pass a list, and return changes",
     ),
-    ("multiprocessing.queues", "Queue", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.queues", "SimpleQueue", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.queues", "Queue", POOL_REMEDY),
+    ("multiprocessing.queues", "SimpleQueue", POOL_REMEDY),
+    ("multiprocessing.sharedctypes", "Synchronized", POOL_REMEDY),
     ("multiprocessing.sharedctypes", "SynchronizedBase", SYNCHRONIZATION_REMEDY),
     ("multiprocessing.synchronize", "Barrier", SYNCHRONIZATION_REMEDY),
     ("multiprocessing.synchronize", "Condition", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.synchronize", "Event", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.synchronize", "SemLock", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.synchronize", "Event", POOL_REMEDY),
+    ("multiprocessing.synchronize", "SemLock", POOL_REMEDY),
 ]
 
 

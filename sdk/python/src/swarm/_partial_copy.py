@@ -22,6 +22,7 @@ from ._machine_local import (
     reject_machine_local,
 )
 from ._own_modules import is_own_module
+from ._shared_objects import SharedObjects
 from ._stand_ins import Original, UnsentObject, kind_of
 
 RECORD_MODULES = ("argparse", "types", "__main__")
@@ -34,15 +35,23 @@ class PartialPickler(pickle.Pickler):
     """Replaces what cannot be pickled with stand-ins, and passes every object to `visit`."""
 
     def __init__(
-        self, variable: str, visit: Callable[[Any], None], *, is_of_module: bool
+        self,
+        variable: str,
+        visit: Callable[[Any], None],
+        shared_objects: SharedObjects | None,
+        *,
+        is_of_module: bool,
     ) -> None:
         self.file = io.BytesIO()
         super().__init__(self.file, pickle.HIGHEST_PROTOCOL)
         self.variable = variable
         self.visit = visit
+        self.shared_objects = shared_objects
         self.is_of_module = is_of_module
 
     def reducer_override(self, value: Any) -> Any:
+        if self.shared_objects and (reduced := self.shared_objects.reduce(value)):
+            return reduced
         try:
             if self.is_of_module:
                 keep_with_worker(value)

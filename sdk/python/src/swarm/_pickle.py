@@ -15,6 +15,7 @@ import logging
 import operator
 import pickle
 import sys
+import threading
 import types
 import weakref
 from collections.abc import Container, Mapping
@@ -45,6 +46,7 @@ from ._machine_local import (
 from ._main_script import imports_in, instructions_of, nested_code
 from ._own_modules import is_global, own_module_of
 from ._results import classes_sent_by_value
+from ._shared_objects import SharedObjects
 from ._variables import (
     ModuleNamespace,
     PendingVariable,
@@ -67,6 +69,10 @@ RANDOM_GENERATOR_CLASSES = [
     ("numpy.random", "Generator"),
     ("numpy.random", "RandomState"),
 ]
+THREAD_LOCKS: dict[type, str] = {
+    type(threading.Lock()): "Lock",
+    type(threading.RLock()): "RLock",
+}
 
 paths_of_blobs: weakref.WeakKeyDictionary[CapturedBlob, _paths.CallPaths] = (
     weakref.WeakKeyDictionary()
@@ -137,6 +143,8 @@ class DependencyPickler(cloudpickle.Pickler):
         function: The called function, which is a definition even if it is local.
         variables: Collects the variables of the script and of modules, if workers get any.
         converts_arrays: Whether to give arrays the byte order and layout of the default protocol.
+        shared_objects: Takes the locks and queues. Without it, they are refused.
+        copies_thread_locks: Whether a lock of `threading` among the arguments becomes a new one.
 
     Attributes:
         definitions: The functions and classes that the pickle refers to, by their ids.
@@ -152,6 +160,8 @@ class DependencyPickler(cloudpickle.Pickler):
         function: object = None,
         variables: UsedVariables | None = None,
         converts_arrays: bool = True,
+        shared_objects: SharedObjects | None = None,
+        copies_thread_locks: bool = False,
     ) -> None:
         self.file = io.BytesIO()
         self.buffers = BufferCollector(pool, stable_arrays)
@@ -160,6 +170,8 @@ class DependencyPickler(cloudpickle.Pickler):
         self.function = function
         self.variables = variables
         self.converts_arrays = converts_arrays
+        self.shared_objects = shared_objects
+        self.copies_thread_locks = copies_thread_locks
         # The script's variables start at this index of the memo.
         self.variables_start = sys.maxsize
         self.output = Pickled(buffers=self.buffers.blobs)
@@ -227,6 +239,8 @@ class DependencyPickler(cloudpickle.Pickler):
             return NotImplemented
         if isinstance(value, (types.FunctionType, type, CACHED_FUNCTION)):
             return self.reduce_definition(value)
+        if reduced := self.reduce_synchronization(value):
+            return reduced
         if self.variables and (
             reduced := self.reduce_for_variables(self.variables, value)
         ):
@@ -245,6 +259,13 @@ class DependencyPickler(cloudpickle.Pickler):
             return self.reduce_array(value)
         reject_machine_local(value)
         return reduce_by_name(value, PROCESS_OBJECTS) or NotImplemented
+
+    def reduce_synchronization(self, value: Any) -> Any:
+        """Reduce a lock, a queue or the like that can be sent, or return ``None``."""
+        is_variable = self.variables and self.variables.current
+        if self.copies_thread_locks and not is_variable and type(value) in THREAD_LOCKS:
+            return operator.methodcaller(THREAD_LOCKS[type(value)]), (threading,)
+        return self.shared_objects and self.shared_objects.reduce(value)
 
     def reduce_for_variables(self, variables: UsedVariables, value: Any) -> Any:
         """Reduce an object that is special if workers get variables, or return ``None``."""

@@ -67,12 +67,14 @@ class CallResult(NamedTuple):
         is_suspended: Whether it waits in a gather. `result` then applies only if no later
             generation has another.
         origin: Set if this is the result of a call that was suspended.
+        attempt: As in `_wire.CallOutcome`.
     """
 
     result: RemoteValue | BaseException
     seconds: float = 0
     is_suspended: bool = False
     origin: _wire.CallOrigin | None = None
+    attempt: bytes = b""
 
 
 class TaskResult(NamedTuple):
@@ -237,6 +239,7 @@ class RemoteJob:
         *,
         is_repeated: bool = False,
         may_repeat: bool = False,
+        has_effects: bool = False,
     ) -> TaskResult:
         """Download the results of a finished task, and pass on its files and output.
 
@@ -244,6 +247,7 @@ class RemoteJob:
         if `call_count` calls need isolation. If `may_repeat`, nothing is passed on of a task
         that has missed files or modules which another attempt gets. A task that may lack
         the system's files has missed them too, and can run again because it never started.
+        One that `has_effects` does not run again for a library's optional module.
         """
         with self._outputs_lock:
             output = self._outputs.pop(index, None)
@@ -289,7 +293,8 @@ class RemoteJob:
             _workspace.replace_workers()
         self.later_modules.update(optional)
         is_brief = sum(it.seconds for it in report.outcomes) < BRIEF_TASK_SECONDS
-        if may_repeat and (not missed <= self.modules or (optional and is_brief)):
+        is_worth_repeating = optional and is_brief and not has_effects
+        if may_repeat and (not missed <= self.modules or is_worth_repeating):
             self.later_modules.update(missed)
             output.discard()
             return TaskResult(has_missed_files=True)
@@ -320,6 +325,7 @@ class RemoteJob:
                 it.seconds,
                 it.kind == "suspended" and not problem,
                 it.origin,
+                it.attempt,
             )
             for it in report.outcomes
         ]

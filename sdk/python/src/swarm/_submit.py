@@ -42,6 +42,7 @@ from ._node import Connection
 from ._options import JobOptions, as_strings, option_of_key
 from ._pickle import Pickled
 from ._remote import RemoteJob
+from ._shared_objects import SHARED_OBJECTS_LABEL, SharedObjects
 from ._worker_pool import POOL_LABEL, WorkerPool, worker_numbers
 
 # The calls of one task.
@@ -88,6 +89,7 @@ class JobSubmitter:
         is_new_pool: Whether workers must not remember files that have changed since.
         would_fork: Whether a local pool would fork its workers.
         converts_arrays: As in `_wire.WorkerSettings`.
+        shared_objects: The objects of this process that calls may use.
         library_settings: The settings that workers inherit, if they get their libraries.
         modules: The modules of all calls so far. Adding to them instead of replacing them
             keeps the environment, and so the workers, from alternating.
@@ -105,6 +107,7 @@ class JobSubmitter:
     is_new_pool: bool = True
     would_fork: bool = False
     converts_arrays: bool = True
+    shared_objects: SharedObjects | None = None
     library_settings: dict[str, bytes] = field(default_factory=dict)
     modules: set[str] = field(default_factory=set)
     workers: WorkerPool = field(init=False)
@@ -171,6 +174,10 @@ class JobSubmitter:
         name = self._job_name(calls[0].name)
         needs_key = function_id(calls[0])
         labels = {**(labels or {}), FUNCTION_LABEL: needs_key}
+        if self.shared_objects and self.shared_objects.objects:
+            labels[SHARED_OBJECTS_LABEL] = self.shared_objects.router_id()
+            # A second attempt would compete with the first for locks and items.
+            task["speculate"] = False
         workspace = self._capture_workspace(
             needs_key, batches, environment, skips_upload
         )
@@ -327,7 +334,9 @@ class JobSubmitter:
         workspace: _wire.WorkspaceSettings,
         batch: Batch,
     ) -> EncodedTask:
-        encoder = TaskEncoder()
+        encoder = TaskEncoder(
+            has_ids=bool(self.shared_objects and self.shared_objects.objects)
+        )
         settings = _wire.WorkerSettings(
             timeout=self.options.timeout_seconds,
             batch_seconds_max=self.batch_seconds_max,
@@ -503,13 +512,15 @@ class PreparedJob:
         is_uniform = all(task.files == files for task in self.tasks)
         if not (is_uniform and self.workspace.are_tasks_alike):
             return None
-        return self.definition["task"], self.workspace, self.modules, files
+        router = self.definition["labels"].get(SHARED_OBJECTS_LABEL)
+        return self.definition["task"], self.workspace, self.modules, files, router
 
 
 class TaskEncoder:
     """Converts the calls of one task, whose blobs have been uploaded, to the wire format."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_ids: bool) -> None:
+        self.has_ids = has_ids
         self.files: TaskFiles = {}
         # Equal payloads become one object, which the task's pickle then has only once.
         self.payloads: dict[_wire.Payload, _wire.Payload] = {}
@@ -526,6 +537,7 @@ class TaskEncoder:
             arguments={key: self.encode(it) for key, it in call.arguments.items()},
             results={key: self.encode_result(it) for key, it in call.futures.items()},
             context=call.context,
+            id=call.id if self.has_ids else None,
         )
 
     def encode(self, pickled: Pickled) -> _wire.Payload:

@@ -47,6 +47,7 @@ from ._own_modules import (
 )
 from ._partial_copy import PartialPickler, describe
 from ._paths import is_user_code
+from ._shared_objects import SharedObjects
 from ._stand_ins import Original, UnsentObject, attributes_of
 
 # Other metaclasses, as of an ORM, keep their own objects in a class.
@@ -84,6 +85,7 @@ class UsedVariables:
         unsent: The variables that could not be pickled before.
         would_fork: Whether a local pool would fork its workers.
         sends_modules: Whether the variables of the user's modules count.
+        shared_objects: Takes the locks and queues, if calls can share them.
 
     Attributes:
         keys: The variables that have been found.
@@ -100,7 +102,9 @@ class UsedVariables:
         *,
         would_fork: bool,
         sends_modules: bool,
+        shared_objects: SharedObjects | None,
     ) -> None:
+        self._shared_objects = shared_objects
         self.script = script
         self.sends_modules = sends_modules
         self.keys: dict[_wire.VariableKey, None] = {}
@@ -249,11 +253,16 @@ class UsedVariables:
         if unsent and unsent.value is value:
             self.add_those_of(value)
             pickler = PartialPickler(
-                key.name, self.add_those_of, is_of_module=is_of_module
+                key.name,
+                self.add_those_of,
+                self._shared_objects,
+                is_of_module=is_of_module,
             )
             return _wire.UnsentVariable(
                 unsent.reason, is_reassigned, pickler.copy(value)
             )
+        if self._shared_objects and self._shared_objects.reduce(value):
+            return value
         if is_of_module:
             keep_with_worker(value)
         try:

@@ -202,6 +202,7 @@ class WireCall(NamedTuple):
         results: The results of the futures that the other payloads refer to. ``None`` stands
             for that of the previous call in the task.
         context: ``None`` keeps the context of the previous call.
+        id: Set if it may use shared objects. All of its attempts have the same.
     """
 
     body: Payload
@@ -209,11 +210,41 @@ class WireCall(NamedTuple):
     arguments: dict[int, Payload]
     results: dict[int, Payload | None]
     context: CallerContext | None
+    id: int | None = None
 
     @property
     def needs_previous(self) -> bool:
         """Whether it can run only right after the previous call."""
         return None in self.results.values()
+
+
+class MethodRequest(NamedTuple):
+    """Asks the caller to run a method of a shared object.
+
+    Attributes:
+        call_id: ``None`` outside a call, as in an initializer.
+        arguments: The pickle of the positional and the keyword arguments.
+    """
+
+    call_id: int | None
+    attempt: bytes
+    key: str
+    method: str
+    arguments: bytes
+
+
+# The first byte of a message on the stream to a shared object.
+PART, LAST_PART, FAREWELL = b"+", b".", b"!"
+PART_BYTES_MAX = 256 << 10
+
+
+def split_message(content: bytes) -> list[bytes]:
+    """Return the messages that carry a request or a reply."""
+    starts = range(0, len(content), PART_BYTES_MAX)
+    return [
+        (LAST_PART if it == starts[-1] else PART) + content[it : it + PART_BYTES_MAX]
+        for it in starts
+    ]
 
 
 class WorkspaceSettings(NamedTuple):
@@ -352,6 +383,7 @@ class CallOutcome(NamedTuple):
         events: What the worker has noticed during it.
         origin: Set if the call was suspended in an earlier generation.
         temporary_paths: The paths in its return value that exist in a temporary directory.
+        attempt: The name under which it has used shared objects.
     """
 
     kind: Literal[
@@ -369,6 +401,7 @@ class CallOutcome(NamedTuple):
     events: tuple[Event, ...] = ()
     origin: CallOrigin | None = None
     temporary_paths: tuple[str, ...] | None = None
+    attempt: bytes = b""
 
 
 class TaskReport(NamedTuple):

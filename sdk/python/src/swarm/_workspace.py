@@ -250,6 +250,24 @@ def deliver(
     return DeliveryResult(error, has_miss, is_resolved="resolved" in kinds)
 
 
+def has_missed_so_far(
+    connection: Connection, job_id: str, task_index: int, access_log: object
+) -> bool:
+    """Return whether a running task has missed a file.
+
+    Raises:
+        Error: If that cannot be checked.
+    """
+    request = {
+        "job": job_id,
+        "task": task_index,
+        "changes": access_log,
+        "holders": [],
+        "is_success": False,
+    }
+    return bool(connection.helper.request("check_running", request)["has_missed"])
+
+
 def is_cache_conflict(problem: Mapping[str, Any]) -> bool:
     """Return whether two calls have cached the same result, so that either version will do."""
     is_conflict = problem["kind"] == "conflict"

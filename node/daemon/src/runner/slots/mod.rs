@@ -46,6 +46,8 @@ pub(super) struct WorkRequest {
     pub(super) checkpoints: Option<Arc<LeaseCheckpoints>>,
     /// Set if the tasks serve calls.
     pub(super) router: Option<RouterConnector>,
+    /// Set if the calls use objects of their caller.
+    pub(super) shared_objects: Option<RouterConnector>,
     /// Receives a message when the request is dropped, and closes when all of the lease's are.
     pub(super) done: mpsc::Sender<()>,
 }

@@ -15,8 +15,10 @@ use swarm_protocol::{Action, ActionStdin, DeclaredOutput, Hash, InputStagingMode
 use tempfile::TempPath;
 
 use super::{PreparedStage, SpawnError, StageExecutable};
+use crate::runner::caller_socket::{CallerSocket, ReadAccessLogFn};
 use crate::runner::inputs::{self, INPUTS_MOUNT, InputDir, StageInputFiles};
 use crate::runner::outputs;
+use crate::runner::server::RouterConnector;
 
 /// The name of the symlink to a task's inputs inside a persistent worker's task directory.
 const INPUTS_LINK: &str = "in";
@@ -25,6 +27,7 @@ const INPUTS_LINK: &str = "in";
 pub(in crate::runner) struct TaskFiles {
     in_dir: InputDir,
     _stdin: Option<TempPath>,
+    caller_socket: Option<CallerSocket>,
     pub(super) out_dir: Option<ScratchDir>,
     /// Inputs that were added to the output directory, with their modification times.
     pub(super) added_inputs: BTreeMap<PathBuf, SystemTime>,
@@ -105,6 +108,7 @@ impl PreparedStage {
         let mut files = TaskFiles {
             in_dir,
             _stdin: stdin_file,
+            caller_socket: None,
             out_dir,
             added_inputs,
             outputs,
@@ -147,6 +151,20 @@ impl PreparedStage {
 }
 
 impl TaskFiles {
+    /// Adds the socket through which calls reach their caller, if the task has inputs of its own.
+    pub(in crate::runner) fn listen_for_calls(
+        &mut self,
+        router: &RouterConnector,
+        task: u32,
+        read_log: ReadAccessLogFn,
+    ) -> Result<(), SpawnError> {
+        if let InputDir::Owned(inputs) = &self.in_dir {
+            let socket = CallerSocket::listen(inputs.path(), router, task, read_log);
+            self.caller_socket = Some(socket.map_err(SpawnError::FileTransfer)?);
+        }
+        Ok(())
+    }
+
     /// The last step of staging for a native process, which expects the parent directories of its
     /// outputs to exist. `sandbox_root` is the prefix of a persistent worker's `/in`.
     fn stage_for_process(

@@ -28,6 +28,7 @@ import cloudpickle
 from .. import _paths, _settings, _wire
 from .._errors import SerializationError, failing_after_refusal
 from .._library_objects import reduce_irregular_array, reduce_swapped_array
+from . import caller
 from .context import InheritedContext
 from .destructors import skip_destructors
 from .files import (
@@ -195,7 +196,9 @@ class CallRunner:
                 self.connection.send(ImportFinished())
             else:
                 self.context.begin_task()
-                self.connection.send(self.run_calls(task, request))
+                with caller.during_task(task):
+                    finished = self.run_calls(task, request)
+                self.connection.send(finished)
 
     def adopt_settings(self, task: TaskDirectory) -> None:
         settings = task.settings
@@ -342,6 +345,7 @@ class CallRunner:
             call = root._replace(body=call.body, arguments={})
         description = "the call"
         value = None
+        attempt = caller.begin_call(None if is_initializer else call.id)
         started_at = time.monotonic()
         try:
             self.context.apply(call.context)
@@ -376,6 +380,7 @@ class CallRunner:
             )
         finally:
             current = None
+            caller.begin_call(None)
         flush_streams()
         if os.getpid() != self.pid:
             # The call has forked, and has returned in both processes.
@@ -387,7 +392,7 @@ class CallRunner:
             differences = self.loader.variables.take_differences()
             events += tuple(map(_wire.StateDifference, differences))
         outcome = outcome._replace(
-            seconds=seconds, events=events, temporary_paths=paths
+            seconds=seconds, events=events, temporary_paths=paths, attempt=attempt
         )
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)
