@@ -75,6 +75,7 @@ CASES = {
         "app.db()",
         "return app.db().execute('select 1').fetchone()",
     ),
+    "value that becomes None": ("LIMIT = 5", "app.LIMIT = None", "return app.LIMIT"),
     "lock of processes": (
         "import multiprocessing\nlock = multiprocessing.get_context('fork').Lock()",
         "pass",

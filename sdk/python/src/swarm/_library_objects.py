@@ -39,6 +39,8 @@ def reduce_settings(value: Any) -> Any:
 
 def is_library_attribute(value: Any) -> bool:
     """Return whether an object is one that its library has created, as in `from loguru import logger`."""
+    if type(value).__module__ == "builtins":  # such as `None`
+        return False
     package = sys.modules.get(str(type(value).__module__).partition(".")[0])
     if package is None or package is sys.modules["__main__"] or is_own_module(package):
         return False
