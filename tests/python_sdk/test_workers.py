@@ -1,6 +1,7 @@
 """Workers import the caller's script, and live and end as those of a local pool do."""
 
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -192,3 +193,17 @@ def test_background_thread_starts_no_other_after_the_exit_handler(
             result = threads.submit(_node.start_thread, int).result()
     """
     assert script_result(script, tmp_path) is False
+
+
+def test_pool_is_listed_and_removed_as_one_job() -> None:
+    client = _node.connect().client
+    with swarm.Executor(labels={"test": "one-line"}, keep="1h") as pool:
+        for function in (abs, float, int):
+            pool.submit(function, 1).result(DEADLINE_SECONDS)
+    listing = "/v1/jobs?label=test%3Done-line"
+    [line] = client.get(listing)["items"]
+    assert line["tasks"] == 3
+    assert len(client.get(f"{listing}%0Aworker-pool")["items"]) == 3
+
+    subprocess.run(["swarm", "rm", "--force", line["id"]], check=True)
+    wait_until(lambda: not client.get(listing)["items"])

@@ -14,7 +14,7 @@ use swarm_protocol::{Hash, JobSpec};
 use tokio::time::Instant;
 
 /// The label whose value is the name of a job's worker pool.
-const POOL_LABEL: &str = "worker-pool";
+pub(crate) const POOL_LABEL: &str = "worker-pool";
 /// How long a renewal lasts.
 const RENEWAL_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of pools that are renewed at once. The workers of any more expire as usual.

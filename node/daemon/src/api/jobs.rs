@@ -31,6 +31,7 @@ use super::admission::resolve_current_or_removed;
 use super::caller::ClientIdentity;
 use super::convert;
 use super::errors::to_api_error;
+use super::parts::fold_pools;
 use super::parts::{find_summary, fold_runs, wait_for_run};
 use super::routes::ApiRoutes;
 use super::server::{ApiResult, ApiState};
@@ -38,10 +39,11 @@ use super::storage::add_sizes;
 use super::submit::idempotency_key;
 use crate::core::clock::unix_ms;
 use crate::core::commands::ProtocolCoreCommandError;
-use crate::handle::parts::{has_siblings, job_item};
+use crate::handle::parts::{has_siblings, job_item, pool_name};
 use crate::handle::results::JOBS_LISTED_MAX;
 use crate::handle::retry::{RetriedJob, RetryJobError};
 use crate::handle::{IdempotencyKey, NodeHandle, UserRequestError};
+use crate::worker_pools::POOL_LABEL;
 
 /// Size limit of a job file returned by `/v1/jobs/{id}/spec`.
 const SOURCE_BYTES_MAX: u64 = 4 << 20;
@@ -140,7 +142,8 @@ async fn list_jobs(
     let limit = query.limit.unwrap_or(usize::MAX).min(JOBS_LISTED_MAX);
     // The later jobs of a run, and later generations, sort before the first. So the first page is right as
     // it is, unless it has one.
-    let is_folded = |job: &JobSummary| job.parent.is_some() || has_siblings(job);
+    let is_folded =
+        |job: &JobSummary| job.parent.is_some() || has_siblings(job) || pool_name(job).is_some();
     let is_relevant = |job: &JobSummary| {
         is_folded(job) || query.matches(job, &short_id(&job.name, job.job), job.status.state())
     };
@@ -153,7 +156,15 @@ async fn list_jobs(
     if query.sizes {
         add_sizes(&api.handle, &mut entries).await;
     }
-    let items = fold_runs(fold_generations(&jobs, entries))
+    let mut lines = fold_runs(fold_generations(&jobs, entries));
+    if !query
+        .label
+        .lines()
+        .any(|it| it.split('=').next() == Some(POOL_LABEL))
+    {
+        lines = fold_pools(lines);
+    }
+    let items = lines
         .into_iter()
         .filter(|(job, entry)| {
             Some(job.sort_key()) > cursor && query.matches(job, &entry.id, entry.state)

@@ -20,7 +20,7 @@ use super::routes::ApiRoutes;
 use super::server::{ApiResult, ApiState};
 use super::storage::add_sizes;
 use crate::handle::NodeHandle;
-use crate::handle::parts::run_of;
+use crate::handle::parts::{pool_name, run_of};
 
 /// How often a request that waits for a run looks for a new part.
 const NEW_PART_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -145,6 +145,31 @@ pub(super) fn fold_runs<'a>(
         Some((summaries.into_iter().find(|it| it.job == first)?, entry))
     };
     let mut folded = Vec::from_iter(runs.into_values().filter_map(fold));
+    folded.sort_by_key(|(job, _)| job.sort_key());
+    folded
+}
+
+/// Replaces the jobs of each Python executor with one, which gets their state and their counts. That is
+/// the oldest in this state, so that its id leads to what is running or has failed. `jobs` are newest
+/// first, as is the result.
+pub(super) fn fold_pools(
+    jobs: Vec<(&JobSummary, JobListEntry)>,
+) -> Vec<(&JobSummary, JobListEntry)> {
+    let mut folded = Vec::new();
+    let mut pools = HashMap::<_, Vec<_>>::new();
+    for (job, entry) in jobs {
+        match pool_name(job) {
+            Some(pool) => pools.entry(pool).or_default().push((job, entry)),
+            None => folded.push((job, entry)),
+        }
+    }
+    for mut members in pools.into_values() {
+        members.sort_by_key(|(_, it)| (!it.is_finished(), it.failed > 0));
+        if let Some((job, mut entry)) = members.pop() {
+            members.iter().for_each(|(_, it)| entry.add_generation(it));
+            folded.push((job, entry));
+        }
+    }
     folded.sort_by_key(|(job, _)| job.sort_key());
     folded
 }

@@ -26,7 +26,7 @@ use super::server::{ApiResult, ApiState};
 use crate::core::clock::{rfc3339, unix_ms};
 use crate::handle::NodeHandle;
 use crate::handle::job_data::HeldBytes;
-use crate::handle::parts::run_of;
+use crate::handle::parts::{pool_name, run_of};
 use crate::handle::removal::{JobGenerationChain, STOP_TIMEOUT};
 
 /// How long a listing waits for the sizes of its jobs, which an unresponsive node delays.
@@ -159,6 +159,7 @@ async fn prune(
     let jobs = handle.jobs().await.map_err(to_api_error)?;
     let now_unix_ms = unix_ms();
     let is_named = |job: &&JobSummary| named.as_ref().is_some_and(|it| it.contains(&job.job));
+    let run_of = |job: &JobSummary| pool_name(job).cloned().unwrap_or_else(|| run_of(job));
     let named_runs = HashSet::<_>::from_iter(jobs.iter().filter(is_named).map(run_of));
     let mut runs = HashSet::new();
     // The newest job of a run stands for all.

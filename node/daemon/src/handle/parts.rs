@@ -10,6 +10,7 @@ use swarm_protocol::{Hash, JobId, JobSummary, Program, TaskArray, TaskIndexRange
 
 use crate::core::clock::rfc3339;
 use crate::handle::{NodeHandle, SubmissionOptions, UserRequestError};
+use crate::worker_pools::POOL_LABEL;
 
 /// The jobs of one run, newest first. Never empty.
 pub(crate) struct RunJobs(pub(crate) Vec<JobSummary>);
@@ -38,6 +39,11 @@ pub(crate) fn job_item(summary: &JobSummary) -> JobListEntry {
 /// The digits of the short id of a job's run.
 pub(crate) fn run_of(job: &JobSummary) -> String {
     run_digits(&job.job.to_hex(), &job.labels).to_owned()
+}
+
+/// The name of the Python executor that has submitted a job, if one has.
+pub(crate) fn pool_name(job: &JobSummary) -> Option<&String> {
+    job.labels.get(POOL_LABEL)
 }
 
 /// Whether a job is known to belong to a run with other jobs.

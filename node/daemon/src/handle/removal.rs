@@ -15,7 +15,7 @@ use swarm_protocol::{
 use tokio::time::Instant;
 
 use crate::core::commands::ProtocolCoreCommandError;
-use crate::handle::parts::has_siblings;
+use crate::handle::parts::{has_siblings, pool_name};
 use crate::handle::{NodeHandle, UserRequestError};
 
 /// How long a forced removal waits for a cancelled job to stop.
@@ -56,6 +56,15 @@ impl NodeHandle {
             chain.first = run.0.into_iter().next_back().unwrap_or(chain.first);
             return Ok(chain);
         }
+        if let Some(pool) = pool_name(&chain.first).cloned() {
+            let is_member = |it: &JobSummary| pool_name(it) == Some(&pool);
+            let members = self.jobs_until(is_member, |_| false).await?;
+            let states = members.iter().map(|it| it.status.state());
+            let state = states.max_by_key(|it| (!it.is_terminal(), *it != JobState::Done));
+            chain.state = state.unwrap_or(chain.state);
+            chain.jobs = members.iter().rev().map(|it| it.job).collect();
+            return Ok(chain);
+        }
         let mut last = job;
         while let Some(next) = self.next_generation(last, &spec, &status).await?
             && let Some(found) = self.job_if_known(next).await?
@@ -87,8 +96,15 @@ impl NodeHandle {
         mut chain: JobGenerationChain,
     ) -> Result<JobGenerationChain, UserRequestError> {
         let deadline = Instant::now() + STOP_TIMEOUT;
-        if has_siblings(&chain.first) {
-            self.cancel_run(&self.run_jobs(&chain.first).await?).await?;
+        let is_pool = pool_name(&chain.first).is_some();
+        if is_pool || has_siblings(&chain.first) {
+            let mut run = self.run_jobs(&chain.first).await?;
+            if is_pool {
+                run.0 = self
+                    .jobs_until(|it| chain.jobs.contains(&it.job), |_| false)
+                    .await?;
+            }
+            self.cancel_run(&run).await?;
             for job in &chain.jobs {
                 let left = deadline.saturating_duration_since(Instant::now());
                 self.wait_for_job(*job, left).await?;
