@@ -170,7 +170,8 @@ class TrialRunner:
         return TrialRun(command, {it[3:]: files[it] for it in files}, nodes)
 
     def _job_ids(self) -> set[str]:
-        return {job["id"] for job in self._machines.cluster.jobs()}
+        cluster = self._machines.cluster
+        return {job["id"] for job in cluster.jobs() + cluster.pool_jobs()}
 
 
 def network_variables() -> dict[str, str]:

@@ -224,6 +224,10 @@ class Cluster:
         """Return what `swarm ls` lists, newest first."""
         return json.loads(self.query("ls", *flags, "-o", "json"))["items"]
 
+    def pool_jobs(self) -> list[dict]:
+        """Return each job of Python pools, which `swarm ls` otherwise combines."""
+        return self.jobs("--all", "--label", "worker-pool")
+
     def job_count(self) -> int:
         """Return how many jobs the first node has, including continuations and parts."""
         return json.loads(self.query("status", "-o", "json"))["jobs"]

@@ -148,7 +148,7 @@ def test_chained_calls_share_jobs_that_succeed(
         while streamed.call_count < 50:
             calls = pool.submit(sum, [calls, 1]).result(DEADLINE_SECONDS)
     cluster.wait_for_no_running_job()
-    jobs = cluster.jobs("--all")
+    jobs = cluster.pool_jobs()
     assert len(jobs) < calls
     assert {job["state"] for job in jobs} == {"done"}
 
@@ -160,7 +160,7 @@ def test_calls_keep_to_jobs_once_a_node_has_not_served_them(
     monkeypatch.setattr(_servers, "ROUTER_LABEL", "unknown")
     with swarm.Executor() as pool:
         assert [evaluate(pool, str(it)) for it in range(10)] == list(range(10))
-    assert sum("unknown" in job.get("labels", ()) for job in cluster.jobs()) == 1
+    assert sum("unknown" in job.get("labels", ()) for job in cluster.pool_jobs()) == 1
 
 
 @pytest.mark.variants_in_full

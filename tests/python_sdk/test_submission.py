@@ -101,7 +101,7 @@ def test_calls_wait_for_a_node_that_restarts(cluster: Cluster, tmp_path: Path) -
 
         assert read_line(caller) == "2 2"
     # None has gone to a temporary node.
-    assert len(cluster.jobs()) == 4
+    assert cluster.job_count() == 4
 
 
 @pytest.mark.full

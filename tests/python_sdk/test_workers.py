@@ -1,6 +1,7 @@
 """Workers import the caller's script, and live and end as those of a local pool do."""
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -207,3 +208,21 @@ def test_pool_is_listed_and_removed_as_one_job() -> None:
 
     subprocess.run(["swarm", "rm", "--force", line["id"]], check=True)
     wait_until(lambda: not client.get(listing)["items"])
+
+
+def test_cancelling_a_pool_stops_all_of_its_jobs() -> None:
+    client = _node.connect().client
+    listing = "/v1/jobs?label=test%3Dcancelled"
+    with swarm.Executor(labels={"test": "cancelled"}) as pool:
+        first = pool.submit(signal.pause)
+        wait_until(lambda: client.get(listing)["items"])
+        second = pool.submit(signal.pause)
+        wait_until(lambda: client.get(listing)["items"][0]["tasks"] == 2)
+        [line] = client.get(listing)["items"]
+
+        subprocess.run(["swarm", "cancel", line["id"]], check=True)
+
+        for future in (first, second):
+            assert isinstance(
+                future.exception(DEADLINE_SECONDS), swarm.CallCancelledError
+            )

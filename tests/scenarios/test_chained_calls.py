@@ -54,7 +54,7 @@ class TestThreeNodes:
 
         assert 0 < statistics.median(syncs) <= SYNCS_PER_CALL_MAX, syncs
         # A blob would cost another five trips between the nodes.
-        job = cluster.jobs()[0]["job"]
+        job = cluster.pool_jobs()[0]["job"]
         client = NodeClient(cluster.data_directory("node1"))
         task = client.get(f"/v1/jobs/{job}/tasks?wait_ms=60000")
         assert "inline_result" in task and task["holders"] == []

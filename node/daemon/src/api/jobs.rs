@@ -287,6 +287,11 @@ async fn cancel(
             .await
             .map(Json);
     }
+    if !query.part
+        && let Some(pool) = spec.options.labels.get(POOL_LABEL)
+    {
+        api.handle.cancel_pool(pool).await.map_err(to_api_error)?;
+    }
     while let Some(next) = api
         .handle
         .next_generation(job, &spec, &status)

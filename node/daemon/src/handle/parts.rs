@@ -93,6 +93,20 @@ impl NodeHandle {
         Ok(())
     }
 
+    /// Lists the jobs of a Python executor, newest first.
+    pub(crate) async fn pool_jobs(
+        &self,
+        pool: &String,
+    ) -> Result<Vec<JobSummary>, UserRequestError> {
+        self.jobs_until(|it| pool_name(it) == Some(pool), |_| false)
+            .await
+    }
+
+    /// Cancels the unfinished jobs of a Python executor, which may submit more.
+    pub(crate) async fn cancel_pool(&self, pool: &String) -> Result<(), UserRequestError> {
+        self.cancel_run(&RunJobs(self.pool_jobs(pool).await?)).await
+    }
+
     /// Submits a marker of this `kind`, unless the run has an end.
     pub(crate) async fn end_run(
         &self,

@@ -56,9 +56,8 @@ impl NodeHandle {
             chain.first = run.0.into_iter().next_back().unwrap_or(chain.first);
             return Ok(chain);
         }
-        if let Some(pool) = pool_name(&chain.first).cloned() {
-            let is_member = |it: &JobSummary| pool_name(it) == Some(&pool);
-            let members = self.jobs_until(is_member, |_| false).await?;
+        if let Some(pool) = pool_name(&chain.first) {
+            let members = self.pool_jobs(pool).await?;
             let states = members.iter().map(|it| it.status.state());
             let state = states.max_by_key(|it| (!it.is_terminal(), *it != JobState::Done));
             chain.state = state.unwrap_or(chain.state);
@@ -96,15 +95,12 @@ impl NodeHandle {
         mut chain: JobGenerationChain,
     ) -> Result<JobGenerationChain, UserRequestError> {
         let deadline = Instant::now() + STOP_TIMEOUT;
-        let is_pool = pool_name(&chain.first).is_some();
-        if is_pool || has_siblings(&chain.first) {
-            let mut run = self.run_jobs(&chain.first).await?;
-            if is_pool {
-                run.0 = self
-                    .jobs_until(|it| chain.jobs.contains(&it.job), |_| false)
-                    .await?;
+        let pool = pool_name(&chain.first);
+        if pool.is_some() || has_siblings(&chain.first) {
+            match pool {
+                Some(pool) => self.cancel_pool(pool).await?,
+                None => self.cancel_run(&self.run_jobs(&chain.first).await?).await?,
             }
-            self.cancel_run(&run).await?;
             for job in &chain.jobs {
                 let left = deadline.saturating_duration_since(Instant::now());
                 self.wait_for_job(*job, left).await?;

@@ -333,7 +333,7 @@ impl LeasedBatchRunner {
         self.tasks.mark_dispatched();
         let connect = &self.runner.0.services.connect_to_router;
         let [router, shared_objects] = [ROUTER_LABEL, SHARED_OBJECTS_LABEL]
-            .map(|label| RouterConnector::new(&self.batch, label, connect));
+            .map(|label| RouterConnector::new(&self.batch, label, connect).map(Arc::new));
         let (done_guard, mut slots_done) = mpsc::channel(1);
         let work_request = |done| WorkRequest {
             stage: Arc::clone(&stage),

@@ -185,8 +185,8 @@ class RemoteJob:
         return details
 
     def cancel(self) -> None:
-        """Cancel the job and its later generations."""
-        self.client.post(f"/v1/jobs/{self.full_id}/cancel")
+        """Cancel the job and its later generations, but not the other jobs of its pool."""
+        self.client.post(f"/v1/jobs/{self.full_id}/cancel?part=true")
 
     def next_generation(self) -> RemoteJob | None:
         """Wait for a dynamic job to finish, and return the job that continues it.

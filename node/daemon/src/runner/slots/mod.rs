@@ -45,9 +45,9 @@ pub(super) struct WorkRequest {
     /// Set if the stage's tasks are checkpointed.
     pub(super) checkpoints: Option<Arc<LeaseCheckpoints>>,
     /// Set if the tasks serve calls.
-    pub(super) router: Option<RouterConnector>,
+    pub(super) router: Option<Arc<RouterConnector>>,
     /// Set if the calls use objects of their caller.
-    pub(super) shared_objects: Option<RouterConnector>,
+    pub(super) shared_objects: Option<Arc<RouterConnector>>,
     /// Receives a message when the request is dropped, and closes when all of the lease's are.
     pub(super) done: mpsc::Sender<()>,
 }
