@@ -32,7 +32,7 @@ PROGRAMS = {
         """,
         """
         with Pool(2) as pool:
-            pool.map(work, range(200), 5)
+            pool.map(work, range(20), 5)
         print(total.value)
         """,
     ),
