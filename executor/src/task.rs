@@ -31,6 +31,8 @@ pub struct TaskInvocation {
     pub out_dir: Option<PathBuf>,
     /// The seed of the guest's random numbers.
     pub seed: Hash,
+    /// When the guest's clock starts. `None` is 1 January 2000.
+    pub clock_start_unix_s: Option<u64>,
     /// The commands and files of a task that runs in a workspace. Commands use no other field.
     #[serde(skip)]
     pub workspace_task: Option<Arc<WorkspaceTask>>,

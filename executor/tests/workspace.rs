@@ -738,6 +738,7 @@ impl TestSlot {
             in_dir: None,
             out_dir: None,
             seed: Hash::of(b""),
+            clock_start_unix_s: None,
             workspace_task: Some(Arc::new(task)),
             checkpoints: None,
         };

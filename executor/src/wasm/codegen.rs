@@ -67,7 +67,7 @@ impl WasmCompileOptions {
             .wasm_exceptions(true)
             .wasm_memory64(false)
             .wasm_multi_memory(false)
-            .wasm_component_model(false)
+            .wasm_component_model(true)
             .shared_memory(false)
             // Only stack traces need these, and unregistering unwind tables is slow.
             .native_unwind_info(false)

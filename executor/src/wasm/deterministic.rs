@@ -1,8 +1,8 @@
 //! Overrides the WASI preview 1 functions that would make a guest depend on the machine or on real
 //! time: clocks, sleeping, random numbers and the exit code.
 //!
-//! Invariants: the results of these functions depend only on the guest's seed and its earlier
-//! calls. None of them blocks.
+//! Invariants: the results of these functions depend only on the guest's seed, its date and its
+//! earlier calls. None of them blocks.
 
 use wasmtime::{Caller, Extern, Linker};
 use wasmtime_wasi::I32Exit;
@@ -10,12 +10,11 @@ use wasmtime_wasi::I32Exit;
 use crate::wasm::guest::WasmGuestHostState;
 use crate::wasm::validate::WASI_MODULE;
 
-/// The wall-clock time at which every guest starts: 2000-01-01T00:00:00Z, in nanoseconds since the
-/// Unix epoch.
-const EPOCH_NS: u64 = 946_684_800 * 1_000_000_000;
+/// The wall-clock time at which a guest without a date starts: 2000-01-01T00:00:00Z.
+const FIXED_START_UNIX_S: u64 = 946_684_800;
 /// The n-th clock read advances virtual time by n times this step, so that busy-wait loops
 /// terminate: two seconds pass after 2,000 reads, and a minute after 11,000.
-const STEP_NS: u64 = 1_000;
+pub(crate) const STEP_NS: u64 = 1_000;
 /// The maximum number of subscriptions in one `poll_oneoff` call. Real programs use a handful.
 const SUBSCRIPTIONS_MAX: u32 = 4096;
 
@@ -25,21 +24,41 @@ const ERRNO_BADF: u16 = 8;
 const ERRNO_INVAL: i32 = 28;
 
 /// A guest's deterministic clock, in nanoseconds since the guest started.
-#[derive(Default)]
 pub(crate) struct DeterministicGuestClock {
+    start_unix_ns: u64,
     elapsed_ns: u64,
     reads: u64,
 }
 
 impl DeterministicGuestClock {
-    fn now(&mut self) -> u64 {
+    pub(crate) fn new(start_unix_s: Option<u64>) -> Self {
+        Self {
+            start_unix_ns: start_unix_s
+                .unwrap_or(FIXED_START_UNIX_S)
+                .saturating_mul(1_000_000_000),
+            elapsed_ns: 0,
+            reads: 0,
+        }
+    }
+
+    /// Reads the monotonic clock, which advances it.
+    pub(crate) fn now(&mut self) -> u64 {
         self.reads += 1;
-        self.advance(self.reads * STEP_NS);
+        self.elapsed_ns = self.elapsed_ns.saturating_add(self.reads * STEP_NS);
         self.elapsed_ns
     }
 
-    fn advance(&mut self, by_ns: u64) {
-        self.elapsed_ns = self.elapsed_ns.saturating_add(by_ns);
+    /// Like [`Self::now`], in nanoseconds since the Unix epoch.
+    pub(crate) fn wall_time(&mut self) -> u64 {
+        self.start_unix_ns.saturating_add(self.now())
+    }
+
+    pub(crate) const fn elapsed_ns(&self) -> u64 {
+        self.elapsed_ns
+    }
+
+    pub(crate) fn wait_until(&mut self, deadline_ns: u64) {
+        self.elapsed_ns = self.elapsed_ns.max(deadline_ns);
     }
 }
 
@@ -80,7 +99,7 @@ fn clock_time_get(
 ) -> wasmtime::Result<i32> {
     let (memory, guest) = memory_and_state(&mut caller)?;
     let time = match clock {
-        0 => EPOCH_NS.saturating_add(guest.clock.now()),
+        0 => guest.clock.wall_time(),
         1..=3 => guest.clock.now(),
         _ => return Ok(ERRNO_INVAL),
     };
@@ -162,14 +181,14 @@ fn poll_oneoff(
             return Ok(ERRNO_FAULT);
         };
         let subscription = WasiPollSubscription::read(bytes);
-        let wait = subscription.condition(guest.clock.elapsed_ns);
+        let wait = subscription.condition(&guest.clock);
         waits.push((subscription, wait));
     }
     let earliest = waits
         .iter()
         .filter_map(|(_, wait)| wait.deadline(guest.clock.elapsed_ns))
         .min();
-    guest.clock.elapsed_ns = earliest.unwrap_or(0).max(guest.clock.elapsed_ns);
+    guest.clock.wait_until(earliest.unwrap_or(0));
     let mut event_count = 0;
     for (subscription, wait) in waits {
         let Some(errno) = wait.errno(guest.clock.elapsed_ns) else {
@@ -237,10 +256,13 @@ impl WasiPollSubscription {
         }
     }
 
-    fn condition(&self, now: u64) -> WasiPollCondition {
+    fn condition(&self, clock: &DeterministicGuestClock) -> WasiPollCondition {
+        let now = clock.elapsed_ns;
         match (self.tag, self.clock, self.absolute) {
             (0, 0..=3, false) => WasiPollCondition::Until(now.saturating_add(self.timeout_ns)),
-            (0, 0, true) => WasiPollCondition::Until(self.timeout_ns.saturating_sub(EPOCH_NS)),
+            (0, 0, true) => {
+                WasiPollCondition::Until(self.timeout_ns.saturating_sub(clock.start_unix_ns))
+            }
             (0, 1..=3, true) => WasiPollCondition::Until(self.timeout_ns),
             (1 | 2, ..) => WasiPollCondition::Ready,
             _ => WasiPollCondition::Invalid,

@@ -5,9 +5,13 @@
 use std::fs;
 use std::path::Path;
 
+use wasmtime::component::Component;
+use wasmtime::{Module, Precompiled};
+
 use crate::wasm::codegen::WasmCompileOptions;
+use crate::wasm::component::LinkedComponent;
 use crate::wasm::guest::WasmGuestHostState;
-use crate::wasm::run::CompiledModule;
+use crate::wasm::run::{CompiledModule, LinkedProgram};
 use crate::wasm::validate::{self, InvalidWasmModuleError};
 use crate::wasm::{data_segments, deterministic, wasi_files};
 
@@ -45,34 +49,57 @@ impl WasmEngine {
         validate::check(bytes, Some(entry))
     }
 
+    /// Whether a file starts as a component does, and not as a core module.
+    pub fn is_component(bytes: &[u8]) -> bool {
+        wasmparser::Parser::is_component(bytes)
+    }
+
     /// Compiles a module and returns the serialized machine code, for [`Self::load`].
     pub fn compile(&self, bytes: &[u8]) -> Result<Vec<u8>, InvalidWasmModuleError> {
         validate::check(bytes, None)?;
         let compile = |error: wasmtime::Error| InvalidWasmModuleError::Compile(error_chain(&error));
+        let link = |error: wasmtime::Error| InvalidWasmModuleError::Link(error_chain(&error));
+        if Self::is_component(bytes) {
+            let component = Component::from_binary(&self.engine, bytes).map_err(compile)?;
+            LinkedComponent::new(&component).map_err(link)?;
+            return component.serialize().map_err(compile);
+        }
         let merged = data_segments::merge_segments(bytes);
-        let module =
-            wasmtime::Module::from_binary(&self.engine, merged.as_deref().unwrap_or(bytes))
-                .map_err(compile)?;
-        self.linker
-            .instantiate_pre(&module)
-            .map_err(|error| InvalidWasmModuleError::Link(error_chain(&error)))?;
+        let module = Module::from_binary(&self.engine, merged.as_deref().unwrap_or(bytes))
+            .map_err(compile)?;
+        self.linker.instantiate_pre(&module).map_err(link)?;
         module.serialize().map_err(compile)
     }
 
     /// Loads code that [`Self::compile`] produced on this machine. The file must not be modified
     /// afterwards.
-    #[expect(unsafe_code, reason = "wasmtime trusts compiled code")]
     pub fn load(&self, code: &Path) -> Result<CompiledModule, InvalidWasmModuleError> {
-        // SAFETY: the file comes from the node's own compiler, and no guest can write to it.
-        let mapped = unsafe { wasmtime::Module::deserialize_file(&self.engine, code) };
-        // Some file systems forbid executable mappings, so fall back to copying the code.
-        // SAFETY: as for `deserialize_file` above.
-        let module = mapped
-            .or_else(|_| unsafe { wasmtime::Module::deserialize(&self.engine, fs::read(code)?) });
-        let linked = module.and_then(|module| self.linker.instantiate_pre(&module));
+        let linked = self.deserialize_and_link(code);
         linked
-            .map(|linked| CompiledModule { linked })
+            .map(CompiledModule)
             .map_err(|error| InvalidWasmModuleError::Compile(error_chain(&error)))
+    }
+
+    #[expect(unsafe_code, reason = "wasmtime trusts compiled code")]
+    fn deserialize_and_link(&self, code: &Path) -> wasmtime::Result<LinkedProgram> {
+        let engine = &self.engine;
+        // Some file systems forbid executable mappings, so both kinds fall back to copying the code.
+        if wasmtime::Engine::detect_precompiled_file(code)? == Some(Precompiled::Component) {
+            // SAFETY: the file comes from the node's own compiler, and no guest can write to it.
+            let component = unsafe {
+                Component::deserialize_file(engine, code)
+                    .or_else(|_| Component::deserialize(engine, fs::read(code)?))
+            };
+            return LinkedComponent::new(&component?).map(LinkedProgram::Component);
+        }
+        // SAFETY: as for a component.
+        let module = unsafe {
+            Module::deserialize_file(engine, code)
+                .or_else(|_| Module::deserialize(engine, fs::read(code)?))
+        };
+        self.linker
+            .instantiate_pre(&module?)
+            .map(LinkedProgram::Module)
     }
 }
 

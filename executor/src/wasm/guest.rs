@@ -4,22 +4,25 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{io, process};
 
+use parking_lot::Mutex;
 use swarm_protocol::{AttemptLimits, AttemptStatus, format_size};
 use wasmtime_wasi::cli::InputFile;
 use wasmtime_wasi::p1::WasiP1Ctx;
+use wasmtime_wasi::p2::bindings::sync::filesystem::types::DirectoryEntry;
 use wasmtime_wasi::p2::pipe::MemoryInputPipe;
-use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
+use wasmtime_wasi::{FsPerms, WasiCtxBuilder, WasiCtxView, WasiView};
 
 use crate::task::{TaskInvocation, TaskStdin};
 use crate::task_directory::remove_tree;
 use crate::wasm::capture::GuestOutputStream;
 use crate::wasm::deterministic::DeterministicGuestClock;
-use crate::wasm::disk_reserve::MinFreeDiskSpaceEnforcer;
 use crate::wasm::engine::{TABLE_ELEMENTS_MAX, TABLES_MAX};
 use crate::wasm::message::WasmProgram;
+use crate::wasm::quota::FileQuota;
 
 /// The reason why the sandbox aborted a guest, raised as a wasmtime error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,6 +37,8 @@ pub(crate) enum GuestAbortReason {
     TableTooLarge,
     #[error("not enough disk space for the guest's output")]
     DiskFull,
+    #[error("the component tried to use the network, which WebAssembly tasks cannot reach")]
+    Network,
 }
 
 impl GuestAbortReason {
@@ -55,6 +60,7 @@ impl GuestAbortReason {
             Self::TableTooLarge => AttemptStatus::Trapped(format!(
                 "a table grew beyond the limit of {TABLE_ELEMENTS_MAX} elements"
             )),
+            Self::Network => AttemptStatus::Trapped(self.to_string()),
             // A full disk is not the guest's fault, and another node may have free space.
             Self::DiskFull => AttemptStatus::Lost,
         }
@@ -67,20 +73,19 @@ pub(crate) struct WasmGuestHostState {
     pub(crate) clock: DeterministicGuestClock,
     /// The guest's random byte stream, determined by the task's seed.
     pub(crate) random: blake3::OutputReader,
-    /// The remaining quota of bytes written to files, which keeps a running guest from filling the
-    /// disk.
-    pub(crate) file_bytes_left: u64,
-    /// The remaining quota of new files, directories and links, which keeps a guest from exhausting
-    /// inodes.
-    pub(crate) files_left: u32,
-    /// Keeps file writes from using up the disk's reserved free space.
-    pub(crate) disk_reserve: MinFreeDiskSpaceEnforcer,
+    /// Shared with a component's streams.
+    pub(crate) quota: Arc<Mutex<FileQuota>>,
+    /// The deadlines of a component's timers, by their handles.
+    pub(crate) timers: BTreeMap<u32, u64>,
+    /// The entries that remain of a component's directory listings, last first, by their handles.
+    pub(crate) listings: BTreeMap<u32, Vec<DirectoryEntry>>,
+    pub(crate) has_tried_network: bool,
     /// Maps the host inode numbers of the files seen so far to the guest's inode numbers.
     inodes: BTreeMap<u64, u64>,
     /// The combined size of linear memory and the exception heap, which counts against
     /// `memory_bytes_max`.
     memory_bytes: u64,
-    memory_bytes_max: u64,
+    pub(crate) memory_bytes_max: u64,
     _root_dir: Option<GuestRootDir>,
 }
 
@@ -95,10 +100,10 @@ pub(crate) enum WasmGuestSetupError {
 
 /// A guest may write this multiple of its output limit, because it may rewrite files and delete
 /// temporary ones.
-const FILE_BYTES_FACTOR: u64 = 4;
+pub(crate) const FILE_BYTES_FACTOR: u64 = 4;
 /// The maximum number of files that a guest may create: 100 times the number of outputs that it may
 /// declare.
-const FILES_CREATED_MAX: u32 = 100_000;
+pub(crate) const FILES_CREATED_MAX: u32 = 100_000;
 
 impl WasmGuestHostState {
     /// Creates the state for one task. If `opens_files` is set, the guest gets a private directory
@@ -143,16 +148,14 @@ impl WasmGuestHostState {
         )?;
         Ok(Self {
             wasi: wasi.build_p1(),
-            clock: DeterministicGuestClock::default(),
+            clock: DeterministicGuestClock::new(task.clock_start_unix_s),
             random: blake3::Hasher::new()
                 .update(task.seed.as_bytes())
                 .finalize_xof(),
-            file_bytes_left: program
-                .limits
-                .outputs_bytes_max
-                .saturating_mul(FILE_BYTES_FACTOR),
-            files_left: FILES_CREATED_MAX,
-            disk_reserve: MinFreeDiskSpaceEnforcer::new(program.reserve_bytes),
+            quota: Arc::new(Mutex::new(FileQuota::new(program))),
+            timers: BTreeMap::new(),
+            listings: BTreeMap::new(),
+            has_tried_network: false,
             inodes: BTreeMap::new(),
             memory_bytes: 0,
             memory_bytes_max: program.limits.memory_bytes_max,
@@ -208,6 +211,12 @@ fn preopen(
         .preopened_dir(dir, name, perms)
         .map(drop)
         .map_err(|_| WasmGuestSetupError::Dir(name))
+}
+
+impl WasiView for WasmGuestHostState {
+    fn ctx(&mut self) -> WasiCtxView<'_> {
+        self.wasi.ctx()
+    }
 }
 
 impl wasmtime::ResourceLimiter for WasmGuestHostState {

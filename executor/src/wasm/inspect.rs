@@ -3,11 +3,13 @@
 use wasmparser::types::EntityType;
 use wasmparser::{Parser, Payload, Validator, WasmFeatures};
 
+use crate::wasm::component;
 use crate::wasm::engine::MEMORY_PAGE_BYTES;
 use crate::wasm::validate::{self, InvalidWasmModuleError, is_supported_import, sanitize_name};
 
 /// The maximum number of imports, and of exports, that are listed.
 const LISTED_MAX: usize = 4096;
+const INTERFACE_KIND: &str = "interface";
 
 /// A summary of a WebAssembly module's imports, exports and sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,22 +37,31 @@ pub struct WasmImport {
     pub module: String,
     /// The item's name within the namespace.
     pub name: String,
-    /// The kind of item: function, memory, table, global or tag.
+    /// The kind of item: function, memory, table, global or tag, or for a component, interface.
     pub kind: &'static str,
     /// Whether the sandbox provides this import.
     pub is_supported: bool,
+}
+
+impl std::fmt::Display for WasmImport {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separator = if self.kind == INTERFACE_KIND {
+            '/'
+        } else {
+            '.'
+        };
+        write!(f, "{} {}{separator}{}", self.kind, self.module, self.name)
+    }
 }
 
 impl WasmModuleInfo {
     /// Inspects a module, even one that cannot run as a task.
     pub fn inspect(bytes: &[u8]) -> Result<Self, InvalidWasmModuleError> {
         validate::check_header(bytes)?;
-        let malformed = |error: wasmparser::BinaryReaderError| {
-            InvalidWasmModuleError::Malformed(error.to_string())
-        };
-        let types = Validator::new_with_features(WasmFeatures::all())
-            .validate_all(bytes)
-            .map_err(malformed)?;
+        let types = Validator::new_with_features(WasmFeatures::all()).validate_all(bytes)?;
+        if Parser::is_component(bytes) {
+            return Self::inspect_component(bytes);
+        }
         let types = types.as_ref();
         let imports = types.core_imports().into_iter().flatten().take(LISTED_MAX);
         let exports = types.core_exports().into_iter().flatten().take(LISTED_MAX);
@@ -71,17 +82,56 @@ impl WasmModuleInfo {
             data_bytes: 0,
             validation_error: validate::check(bytes, Some("_start")).err(),
         };
-        inspection.measure_sections(bytes).map_err(malformed)?;
+        inspection.measure_sections(bytes)?;
         Ok(inspection)
+    }
+
+    fn inspect_component(bytes: &[u8]) -> Result<Self, InvalidWasmModuleError> {
+        let found = component::interfaces(bytes)?;
+        let describe = |name: &&str| {
+            let (package, interface) = name.split_once('/').unwrap_or((name, ""));
+            WasmImport {
+                module: sanitize_name(package),
+                name: sanitize_name(interface),
+                kind: INTERFACE_KIND,
+                is_supported: component::is_supported_import(name),
+            }
+        };
+        let exports = found.exports.iter().take(LISTED_MAX);
+        let mut inspection = Self {
+            imports: found
+                .imports
+                .iter()
+                .take(LISTED_MAX)
+                .map(describe)
+                .collect(),
+            exports: exports
+                .map(|it| (sanitize_name(it), INTERFACE_KIND))
+                .collect(),
+            memory: Some((found.memory_bytes, None)),
+            functions: 0,
+            code_bytes: 0,
+            data_bytes: 0,
+            validation_error: validate::check(bytes, Some("_start")).err(),
+        };
+        inspection.measure_sections(bytes)?;
+        Ok(inspection)
+    }
+
+    /// Whether the program imports a function with which it could read standard input.
+    pub fn may_read_stdin(&self) -> bool {
+        let reads = |it: &WasmImport| it.name == "fd_read" || it.name.starts_with("stdin@");
+        self.imports.iter().any(reads)
     }
 
     fn measure_sections(&mut self, bytes: &[u8]) -> Result<(), wasmparser::BinaryReaderError> {
         for payload in Parser::new(0).parse_all(bytes) {
             match payload? {
                 Payload::CodeSectionStart { count, size, .. } => {
-                    (self.functions, self.code_bytes) = (count, u64::from(size));
+                    self.functions = self.functions.saturating_add(count);
+                    self.code_bytes += u64::from(size);
                 }
-                Payload::DataSection(data) => self.data_bytes = data.range().len() as u64,
+                Payload::DataSection(data) => self.data_bytes += data.range().len() as u64,
                 _ => {}
             }
         }

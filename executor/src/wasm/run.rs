@@ -6,9 +6,11 @@ use std::sync::Arc;
 use swarm_protocol::{AttemptLimits, AttemptStatus, format_size};
 use wasmtime::{ExternType, GcHeapOutOfMemory, InstancePre, Store, ThrownException, Trap};
 use wasmtime_wasi::I32Exit;
+use wasmtime_wasi::p2::OutputStream as _;
 
 use crate::task::{FinishedTask, TaskInvocation};
 use crate::wasm::capture::GuestOutputStream;
+use crate::wasm::component::LinkedComponent;
 use crate::wasm::disk_reserve::MinFreeDiskSpaceEnforcer;
 use crate::wasm::engine::error_chain;
 use crate::wasm::guest::{GuestAbortReason, WasmGuestHostState};
@@ -21,17 +23,21 @@ pub const WASM_STACK_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum length of a trap message, which is enough for all of wasmtime's.
 const TRAP_CHARS_MAX: usize = 200;
 
-/// A compiled and linked WebAssembly module. Cheap to clone.
+/// A compiled and linked WebAssembly module or component. Cheap to clone.
 #[derive(Clone)]
-pub struct CompiledModule {
-    pub(crate) linked: InstancePre<WasmGuestHostState>,
+pub struct CompiledModule(pub(crate) LinkedProgram);
+
+type LinkedModule = InstancePre<WasmGuestHostState>;
+
+#[derive(Clone)]
+pub(crate) enum LinkedProgram {
+    Module(LinkedModule),
+    Component(LinkedComponent),
 }
 
 impl std::fmt::Debug for CompiledModule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CompiledModule")
-            .field("name", &self.linked.module().name())
-            .finish_non_exhaustive()
+        f.debug_struct("CompiledModule").finish_non_exhaustive()
     }
 }
 
@@ -68,39 +74,32 @@ impl CompiledModule {
         task: TaskInvocation,
         streams: [&GuestOutputStream; 2],
     ) -> Result<(), AttemptStatus> {
-        self.check_entry(&program.entry)
-            .map_err(|error| AttemptStatus::Rejected(error.to_string()))?;
-        let guest = WasmGuestHostState::new(program, task, streams, self.opens_files());
+        let (engine, opens_files) = match &self.0 {
+            LinkedProgram::Module(linked) => {
+                let module = linked.module();
+                check_entry(module, &program.entry)
+                    .map_err(|error| AttemptStatus::Rejected(error.to_string()))?;
+                (
+                    module.engine(),
+                    module.imports().any(|it| it.name() == "path_open"),
+                )
+            }
+            LinkedProgram::Component(linked) => (linked.engine(), true),
+        };
+        let guest = WasmGuestHostState::new(program, task, streams, opens_files);
         let guest = guest.map_err(|error| AttemptStatus::Rejected(error.to_string()))?;
-        let mut store = Store::new(self.linked.module().engine(), guest);
+        let mut store = Store::new(engine, guest);
         let called = self.call(&mut store, &program.entry, program.limits.fuel_max);
-        called.map_err(|error| status_from_error(&error, &program.limits))
-    }
-
-    /// Returns whether the module imports `path_open`, and can therefore open files.
-    fn opens_files(&self) -> bool {
-        self.linked
-            .module()
-            .imports()
-            .any(|import| import.name() == "path_open")
-    }
-
-    /// Checks that the module exports `entry` as a function without parameters or results.
-    fn check_entry(&self, entry: &str) -> Result<(), InvalidWasmModuleError> {
-        match self.linked.module().get_export(entry) {
-            Some(ExternType::Func(function))
-                if function.params().len() == 0 && function.results().len() == 0 =>
-            {
-                Ok(())
-            }
-            Some(ExternType::Func(_)) => {
-                Err(InvalidWasmModuleError::EntryType(sanitize_name(entry)))
-            }
-            _ => Err(InvalidWasmModuleError::NoEntry(sanitize_name(entry))),
+        let status = called.map_err(|error| status_from_error(&error, &program.limits));
+        if store.data().has_tried_network && status.as_ref().is_err_and(|it| !it.is_success()) {
+            let [_, stderr] = streams;
+            let note = format!("note: {}\n", GuestAbortReason::Network);
+            // The guest's own failure matters more than a full disk.
+            let _best_effort = stderr.clone().write(note.into());
         }
+        status
     }
 
-    /// Instantiates the module and calls its entry function.
     fn call(
         &self,
         store: &mut Store<WasmGuestHostState>,
@@ -111,16 +110,41 @@ impl CompiledModule {
         if let Some(fuel) = fuel_max {
             store.set_fuel(fuel)?;
         }
-        let instance = self.linked.instantiate(&mut *store)?;
-        if entry != "_start"
-            && let Ok(initialize) = instance.get_typed_func::<(), ()>(&mut *store, "_initialize")
-        {
-            initialize.call(&mut *store, ())?;
+        match &self.0 {
+            LinkedProgram::Module(linked) => call_entry(linked, store, entry),
+            LinkedProgram::Component(linked) => linked.call(store),
         }
-        instance
-            .get_typed_func::<(), ()>(&mut *store, entry)?
-            .call(store, ())
     }
+}
+
+/// Checks that a module exports `entry` as a function without parameters or results.
+fn check_entry(module: &wasmtime::Module, entry: &str) -> Result<(), InvalidWasmModuleError> {
+    match module.get_export(entry) {
+        Some(ExternType::Func(function))
+            if function.params().len() == 0 && function.results().len() == 0 =>
+        {
+            Ok(())
+        }
+        Some(ExternType::Func(_)) => Err(InvalidWasmModuleError::EntryType(sanitize_name(entry))),
+        _ => Err(InvalidWasmModuleError::NoEntry(sanitize_name(entry))),
+    }
+}
+
+/// Instantiates a module and calls its entry function.
+fn call_entry(
+    linked: &LinkedModule,
+    store: &mut Store<WasmGuestHostState>,
+    entry: &str,
+) -> wasmtime::Result<()> {
+    let instance = linked.instantiate(&mut *store)?;
+    if entry != "_start"
+        && let Ok(initialize) = instance.get_typed_func::<(), ()>(&mut *store, "_initialize")
+    {
+        initialize.call(&mut *store, ())?;
+    }
+    instance
+        .get_typed_func::<(), ()>(&mut *store, entry)?
+        .call(store, ())
 }
 
 fn status_from_error(error: &wasmtime::Error, limits: &AttemptLimits) -> AttemptStatus {

@@ -7,6 +7,7 @@ use swarm_protocol::limits::MODULE_BYTES_MAX;
 use wasmparser::types::{EntityType, TypesRef};
 use wasmparser::{Parser, Validator, WasmFeatures};
 
+use crate::wasm::component;
 use crate::wasm::engine::{MEMORY_PAGE_BYTES, TABLE_ELEMENTS_MAX, TABLES_MAX};
 
 /// The only namespace that modules may import from: WASI preview 1.
@@ -35,11 +36,15 @@ pub enum InvalidWasmModuleError {
         "this is WebAssembly text, not a module; convert it first, for example with `wat2wasm`"
     )]
     Text,
-    /// The file is a component (component model), not a core module.
-    #[error(
-        "this is a WebAssembly component; tasks are WASI preview 1 modules (target `wasm32-wasip1`)"
-    )]
-    Component,
+    /// The component is not a command, but perhaps a library or an HTTP handler.
+    #[error("the component is not a command: it does not export `wasi:cli/run` of WASI 0.2")]
+    NotCommand,
+    /// The component imports an interface that the sandbox does not provide.
+    #[error("the component imports `{0}`, which is not supported; it may import only WASI 0.2")]
+    UnknownInterface(String),
+    /// The job names an entry function of a component.
+    #[error("a component has no `entry`: it runs from `wasi:cli/run`")]
+    ComponentEntry,
     /// The module is truncated, corrupt or otherwise malformed.
     #[error("the module is malformed: {0}")]
     Malformed(String),
@@ -93,6 +98,12 @@ pub enum InvalidWasmModuleError {
     Compile(String),
 }
 
+impl From<wasmparser::BinaryReaderError> for InvalidWasmModuleError {
+    fn from(error: wasmparser::BinaryReaderError) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
+
 /// The allowed features: WebAssembly 2.0 with tail calls, extended constants, deterministic relaxed
 /// SIMD, exceptions, and the atomic instructions of threads. [`engine`](crate::wasm::engine) is set
 /// up to compile just these.
@@ -103,12 +114,16 @@ fn features() -> WasmFeatures {
         | WasmFeatures::RELAXED_SIMD
         | WasmFeatures::EXCEPTIONS
         | WasmFeatures::THREADS
+        | WasmFeatures::COMPONENT_MODEL
 }
 
 /// Runs all checks on a module, including the check of `entry` if given. Returns the initial memory
 /// size in bytes.
 pub(crate) fn check(bytes: &[u8], entry: Option<&str>) -> Result<u64, InvalidWasmModuleError> {
     let types = parse(bytes)?;
+    if Parser::is_component(bytes) {
+        return component::check(bytes, entry);
+    }
     check_imports(types.as_ref())?;
     check_tables(types.as_ref())?;
     let declared = check_memory(types.as_ref())?;
@@ -135,11 +150,8 @@ fn parse(bytes: &[u8]) -> Result<wasmparser::types::Types, InvalidWasmModuleErro
 }
 
 pub(crate) fn check_header(bytes: &[u8]) -> Result<(), InvalidWasmModuleError> {
-    if Parser::is_core_wasm(bytes) {
+    if Parser::is_core_wasm(bytes) || Parser::is_component(bytes) {
         return Ok(());
-    }
-    if Parser::is_component(bytes) {
-        return Err(InvalidWasmModuleError::Component);
     }
     if bytes.is_empty() {
         return Err(InvalidWasmModuleError::Empty);

@@ -25,8 +25,6 @@ use crate::wasm::validate::WASI_MODULE;
 const LISTING_BYTES: u32 = 64 * 1024;
 /// The maximum size of a directory listing: half a million files with 100-character names.
 const LISTING_BYTES_MAX: u32 = 64 * 1024 * 1024;
-/// The disk space that creating a file or writing a single byte can consume.
-const BLOCK_BYTES: u64 = 4096;
 
 /// WASI's `oflags::creat`, which creates the file if it does not exist.
 const OFLAGS_CREAT: i32 = 1;
@@ -172,9 +170,6 @@ fn fd_filestat_set_size(
 
 /// Runs a call that modifies a file, and aborts a guest that writes far more than its output limit,
 /// before it can fill the disk. `write` is `None` for a call that only resizes the file.
-///
-/// Holes in sparse files count as written, because one byte in a hole allocates a whole block.
-/// Counting allocated blocks instead would make the task's status depend on the file system.
 fn count_written(
     mut caller: Caller<'_, WasmGuestHostState>,
     fd: i32,
@@ -198,14 +193,10 @@ fn count_written(
     let growth = file_size(&mut guest.wasi, fd)
         .unwrap_or(0)
         .saturating_sub(size_before);
-    guest.file_bytes_left = guest
-        .file_bytes_left
-        .checked_sub(written.max(growth))
-        .ok_or(GuestAbortReason::WriteLimitExceeded)?;
+    guest.quota.lock().charge_write(written, growth)?;
     if is_short_write || matches!(errno, ERRNO_NOSPC | ERRNO_IO) {
         return Err(GuestAbortReason::DiskFull.into());
     }
-    guest.disk_reserve.charge(written.max(BLOCK_BYTES))?;
     Ok(errno)
 }
 
@@ -222,12 +213,9 @@ fn file_size(wasi: &mut WasiP1Ctx, fd: i32) -> Option<u64> {
 fn count_created(
     is_new: bool,
 ) -> impl FnOnce(&mut [u8], &mut WasmGuestHostState) -> Result<(), GuestAbortReason> {
-    move |_, guest| {
-        guest.files_left = guest
-            .files_left
-            .checked_sub(u32::from(is_new))
-            .ok_or(GuestAbortReason::TooManyFiles)?;
-        guest.disk_reserve.charge(u64::from(is_new) * BLOCK_BYTES)
+    move |_, guest| match is_new {
+        true => guest.quota.lock().charge_file(),
+        false => Ok(()),
     }
 }
 

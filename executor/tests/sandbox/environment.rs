@@ -186,6 +186,18 @@ fn seed_affects_random_numbers_but_not_clocks() {
 }
 
 #[test]
+fn clock_starts_at_the_date_of_the_task() {
+    for (start, expected) in [(None, 946_684_800), (Some(1_800_000_000), 1_800_000_000)] {
+        let task = TestTaskSpec {
+            clock_start_unix_s: start,
+            ..TestTaskSpec::new("tells_its_world")
+        };
+        let nanoseconds = u64::from_le_bytes(*task.execute().stdout.first_chunk().unwrap());
+        assert_eq!(nanoseconds / 1_000_000_000, expected);
+    }
+}
+
+#[test]
 fn virtual_time_advances_and_sleep_returns_immediately() {
     let stdout = TestTaskSpec::new("tells_its_world").execute().stdout;
     let time = |number: usize| u64::from_le_bytes(stdout[number * 8..][..8].try_into().unwrap());

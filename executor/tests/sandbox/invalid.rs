@@ -48,9 +48,9 @@ fn non_wasm_error_shows_the_first_bytes() {
 }
 
 #[test]
-fn text_and_components_get_a_hint() {
+fn text_and_components_that_are_no_commands_get_a_hint() {
     assert!(validation_error(b"  (module (func))").contains("WebAssembly text"));
-    assert!(wat_validation_error("(component)").contains("component"));
+    assert!(wat_validation_error("(component)").contains("not a command"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! comment that describes it.
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
+mod components;
 mod environment;
 mod exceptions;
 mod invalid;
@@ -79,6 +80,7 @@ struct TestTaskSpec<'a> {
     reserve_bytes: u64,
     limits: AttemptLimits,
     seed: [u8; 32],
+    clock_start_unix_s: Option<u64>,
 }
 
 impl<'a> TestTaskSpec<'a> {
@@ -99,6 +101,7 @@ impl<'a> TestTaskSpec<'a> {
                 outputs_bytes_max: MIB,
             },
             seed: [0; 32],
+            clock_start_unix_s: None,
         }
     }
 
@@ -142,6 +145,7 @@ impl<'a> TestTaskSpec<'a> {
             in_dir: self.in_dir.map(Path::to_owned),
             out_dir: self.out_dir.map(Path::to_owned),
             seed: Hash::from_bytes(self.seed),
+            clock_start_unix_s: self.clock_start_unix_s,
             checkpoints: None,
         };
         let files = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());

@@ -25,9 +25,6 @@ use crate::stdin;
 use crate::submit::{PublishedModuleResolver, parse_value, warn_about_skipped_files};
 use crate::wait::{replicate_on_interrupt, report_job_result_with_hint};
 
-/// The WASI import that a module needs in order to read files, including standard input.
-const READ_IMPORT: &str = "fd_read";
-
 /// A command line of `swarm module run`, with standard input read as far as it is needed.
 struct ModuleInvocation<'a> {
     options: &'a ModuleRunArgs,
@@ -191,7 +188,7 @@ fn may_read_stdin(module: &str) -> bool {
     let path = Path::new(module);
     let imports_read = |bytes: Vec<u8>| {
         let inspection = WasmModuleInfo::inspect(&bytes);
-        inspection.is_ok_and(|module| module.imports.iter().any(|it| it.name == READ_IMPORT))
+        inspection.is_ok_and(|module| module.may_read_stdin())
     };
     if path.exists() {
         read_limited(path, MODULE_BYTES_MAX).is_ok_and(imports_read)

@@ -293,16 +293,9 @@ impl ModuleInspectionReport {
             .into_iter()
             .map(String::from)
             .collect();
-        let import = |WasmImport {
-                          module,
-                          name,
-                          kind,
-                          is_supported,
-                      }| {
-            format!(
-                "{kind} {module}.{name}{}",
-                if is_supported { "" } else { "  (unavailable)" }
-            )
+        let import = |import: WasmImport| match import.is_supported {
+            true => import.to_string(),
+            false => format!("{import}  (unavailable)"),
         };
         Ok(Self {
             wasm: Hash::of(module).to_hex(),

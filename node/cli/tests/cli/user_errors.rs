@@ -91,7 +91,7 @@ const ERRORS_WITHOUT_NODE: [(&str, &str); 32] = [
         "swarm module run echo.wasm --local -- '{{ item }}'",
     ),
     (
-        "a component instead of a module",
+        "a component that is no command",
         "swarm module run component.wasm --local",
     ),
     ("man page directory is a file", "swarm man job.toml"),

@@ -16,6 +16,7 @@ pub(crate) mod explain;
 pub(crate) mod follow;
 pub(crate) mod job_data;
 pub(crate) mod labels;
+mod module_features;
 mod modules;
 pub(crate) mod notifications;
 pub(crate) mod parts;

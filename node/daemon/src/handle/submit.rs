@@ -219,8 +219,9 @@ impl NodeHandle {
         spec.options.origin = None; // only the swarm creates later generations of a job
         spec.options.attached = options.is_attached;
         spec.mark_intermediates();
-        (spec.version, spec.submitter) = (spec.required_protocol_version(), self.node());
         (spec.submitted_unix_ms, spec.nonce) = (unix_ms(), fastrand::u64(..));
+        self.mark_module_features(&mut spec);
+        (spec.version, spec.submitter) = (spec.required_protocol_version(), self.node());
         let nodes = self.known_nodes();
         for stage in &mut spec.stages {
             stage.shard_tasks = StageSpec::shard_tasks_for(stage.count, alive);

@@ -53,6 +53,8 @@ pub struct AttemptContext {
     /// The seed of a module's random numbers. Derived from the job's id and the task's position, so
     /// all attempts share it.
     pub seed: Hash,
+    /// When a module's clock starts. `None` is the fixed date.
+    pub clock_start_unix_s: Option<u64>,
 }
 
 /// The standard input of an action.
@@ -467,6 +469,7 @@ mod tests {
             context: AttemptContext {
                 variables: vec![(EnvName::from_static("SWARM_INDEX"), EnvValue::from(7))],
                 seed: Hash::of(b"seed"),
+                clock_start_unix_s: None,
             },
         }
     }

@@ -45,8 +45,8 @@ pub use self::options::{
 pub use self::program::{DEFAULT_ENTRY, NativeCommandProgram, Program, Purity, WasmModuleProgram};
 pub use self::seed::JobSeed;
 pub use self::spec::{
-    BlobRef, InputSource, InputSpec, InputStagingMode, InputTreeFile, JOB_SPEC_BYTES_MAX,
-    JobFileText, JobSpec, JobSpecError, JobVerificationError, PROTOCOL_VERSION,
+    BlobRef, COMPONENTS_PROTOCOL_VERSION, InputSource, InputSpec, InputStagingMode, InputTreeFile,
+    JOB_SPEC_BYTES_MAX, JobFileText, JobSpec, JobSpecError, JobVerificationError, PROTOCOL_VERSION,
     ParameterMatrixAxis, RetryPolicy, RetryableFailureKind, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX,
     STAGE_TASKS_MAX, STAGES_MAX, SharedFileFingerprint, SignedJob, StageSpec, StdinSource,
     TaskArray, TaskArrayParameter, TaskOutputLimits, TaskParameterFiles, UpstreamOutputSelector,

@@ -78,6 +78,13 @@ pub struct JobOptions {
     /// Makes the seeds of the tasks repeatable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seed: Option<JobSeed>,
+    /// See [`JobSpec::clock_start_unix_s`](crate::JobSpec::clock_start_unix_s). A repetition of the
+    /// job keeps it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_start_unix_s: Option<u64>,
+    /// Whether a stage's module is a component.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub has_components: bool,
 }
 
 /// Identifies a client of a node's API. Used to isolate users from each other's mistakes, not for
@@ -109,6 +116,8 @@ impl Default for JobOptions {
             attached: false,
             reuse: false,
             seed: None,
+            clock_start_unix_s: None,
+            has_components: false,
         }
     }
 }

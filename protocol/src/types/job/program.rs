@@ -32,7 +32,7 @@ pub enum Program {
     Expand,
 }
 
-/// A WebAssembly module that runs under WASI preview 1.
+/// A WebAssembly module that runs under WASI preview 1, or a command component of WASI 0.2.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WasmModuleProgram {
     /// The blob with the module.

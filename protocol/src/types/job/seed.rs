@@ -1,4 +1,4 @@
-//! The value from which the random numbers of a job's tasks follow.
+//! The values from which the random numbers and the clocks of a job's tasks follow.
 
 use core::fmt;
 use core::str::FromStr;
@@ -9,6 +9,9 @@ use crate::{Hash, JobId, JobSpec, ParseIdError};
 
 /// The length of the zero prefix of a seed that was written as an integer.
 const PADDING_BYTES: usize = 24;
+const DAY_SECONDS: u64 = 86_400;
+/// Keeps the clocks of different stages apart. It shares no factor with a day.
+const STAGE_OFFSET_SECONDS: u64 = 7_919;
 
 /// A job's seed. Written as an integer, or as 64 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +23,16 @@ impl JobSpec {
         self.options
             .seed
             .unwrap_or(JobSeed(Hash::from_bytes(*job.as_bytes())))
+    }
+
+    /// When the clock of a module's task starts, if the job has a date. That is on the day of its
+    /// submission, but at another second for each task, since programs seed from the clock.
+    pub fn clock_start_unix_s(&self, stage: u16, index: u32) -> Option<u64> {
+        let start = self.options.clock_start_unix_s?;
+        let first = self.stages.get(usize::from(stage))?.options.first_index;
+        let offset = u64::from(stage) * STAGE_OFFSET_SECONDS + u64::from(first) + u64::from(index);
+        let second_of_day = start % DAY_SECONDS;
+        Some((start - second_of_day).saturating_add((second_of_day + offset) % DAY_SECONDS))
     }
 }
 

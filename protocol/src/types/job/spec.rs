@@ -20,7 +20,9 @@ use crate::{
 
 /// The protocol version of this build. Incremented when jobs or outcomes can use a feature that
 /// older versions would misinterpret, but not for messages and fields that they can safely skip.
-pub const PROTOCOL_VERSION: u16 = 3;
+pub const PROTOCOL_VERSION: u16 = 4;
+/// The first version that runs components, and gives modules the date of their job.
+pub const COMPONENTS_PROTOCOL_VERSION: u16 = 4;
 /// Maximum number of stages per job. Keeps a spec within one frame and dependency lists short.
 pub const STAGES_MAX: usize = 256;
 /// Maximum number of tasks per stage. 2^24 keeps shard numbers and task indexes small while fitting
@@ -552,6 +554,9 @@ impl JobSpec {
     pub fn required_protocol_version(&self) -> u16 {
         // Deliberately not `PROTOCOL_VERSION`: when that is incremented, jobs that use no new
         // feature must still run on older nodes (decision 0111).
+        if self.options.has_components || self.options.clock_start_unix_s.is_some() {
+            return COMPONENTS_PROTOCOL_VERSION;
+        }
         let has_inline_results = self.stages.iter().any(StageSpec::has_inline_results);
         match self.runs_in_place() || has_inline_results {
             true => 2,

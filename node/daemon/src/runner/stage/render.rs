@@ -242,6 +242,7 @@ impl TaskRenderer<'_> {
         Ok(AttemptContext {
             variables: env,
             seed,
+            clock_start_unix_s: self.job_spec.clock_start_unix_s(self.position, index),
         })
     }
 

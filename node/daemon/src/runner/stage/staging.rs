@@ -102,6 +102,7 @@ impl PreparedStage {
                 .and_then(|dir| dir.path().file_name())
                 .map(PathBuf::from),
             seed: context.seed,
+            clock_start_unix_s: context.clock_start_unix_s,
             workspace_task,
             checkpoints: None,
         };
