@@ -44,6 +44,6 @@ pub use wasm::{
     WASM_STACK_BYTES_MAX, WasmBackend, WasmBaselineBenchmarkError, WasmBenchmarkBaseline,
     WasmCompileLimits, WasmCompileOptions, WasmEngine, WasmEngineInitError, WasmHostError,
     WasmHostExit, WasmHostHandle, WasmHostKernelProtections, WasmHostProcess,
-    WasmHostProcessCounts, WasmHostProcessPool, WasmImport, WasmModuleInfo, WasmProgram,
-    isolate_abstract_sockets, probe_protections, run_wasm_host_if_requested,
+    WasmHostProcessCounts, WasmHostProcessPool, WasmHostTenant, WasmImport, WasmModuleInfo,
+    WasmProgram, isolate_abstract_sockets, probe_protections, run_wasm_host_if_requested,
 };

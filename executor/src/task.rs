@@ -29,6 +29,8 @@ pub struct TaskInvocation {
     /// finishes. Until then the guest may write four times
     /// [`AttemptLimits::outputs_bytes_max`](swarm_protocol::AttemptLimits::outputs_bytes_max).
     pub out_dir: Option<PathBuf>,
+    /// The directory that a module sees as `/`, in place of a temporary one.
+    pub working_dir: Option<PathBuf>,
     /// The seed of the guest's random numbers.
     pub seed: Hash,
     /// When the guest's clock starts. `None` is 1 January 2000.

@@ -739,6 +739,7 @@ impl TestSlot {
             out_dir: None,
             seed: Hash::of(b""),
             clock_start_unix_s: None,
+            working_dir: None,
             workspace_task: Some(Arc::new(task)),
             checkpoints: None,
         };

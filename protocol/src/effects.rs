@@ -88,6 +88,12 @@ pub enum Event {
     Query { token: u64, query: Query },
     /// Like [`Self::Query`], but asks no other node. The response may be out of date or unknown.
     LocalQuery { token: u64, query: Query },
+    /// Like [`Self::Query`], but asks these nodes, which have announced the job in the DHT.
+    ProviderQuery {
+        token: u64,
+        query: Query,
+        providers: Vec<NodeId>,
+    },
     /// A fetch started by [`Effects::fetch`] has finished.
     Fetched {
         fetch: u64,

@@ -272,6 +272,15 @@ impl Node {
                 self.queries
                     .start_query(&mut self.cx, &self.jobs, token, query, QueryScope::Local)
             }
+            Event::ProviderQuery {
+                token,
+                query,
+                providers,
+            } => {
+                let scope = QueryScope::Providers(providers);
+                self.queries
+                    .start_query(&mut self.cx, &self.jobs, token, query, scope)
+            }
             Event::Fetched { fetch, complete } => self.on_fetched(fetch, complete),
             Event::FetchOutOfSpace { fetch } => {
                 self.jobs.on_job_fetch_out_of_space(&mut self.cx, fetch);

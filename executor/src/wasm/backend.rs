@@ -79,6 +79,8 @@ impl<'a> WasmBackend<'a> {
     }
 
     fn results(&mut self, finished: Vec<FinishedTask>) -> Vec<TaskResult> {
+        let is_trap = |it: &FinishedTask| matches!(it.status, AttemptStatus::Trapped(_));
+        self.host.has_trapped |= finished.iter().any(is_trap);
         finished
             .into_iter()
             .map(|finished| TaskResult {

@@ -40,7 +40,8 @@ pub enum CompileOutcome {
 
 impl WasmHostHandle {
     /// Compiles the module in the file `blob`, and hard-links the code into `in_dir`. Blocks until
-    /// the process is gone.
+    /// the process is gone. The host must come from
+    /// [`take_compiler`](super::WasmHostProcessPool::take_compiler).
     ///
     /// # Errors
     ///

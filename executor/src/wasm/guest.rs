@@ -98,6 +98,9 @@ pub(crate) enum WasmGuestSetupError {
     Stdin(#[from] io::Error),
 }
 
+/// Another name of a working directory. Go matches preopened directories as string prefixes, so in `/`
+/// its `output.txt` would be `/out/put.txt`.
+const WORKING_DIR_ALIAS: &str = "/.work";
 /// A guest may write this multiple of its output limit, because it may rewrite files and delete
 /// temporary ones.
 pub(crate) const FILE_BYTES_FACTOR: u64 = 4;
@@ -122,7 +125,10 @@ impl WasmGuestHostState {
         if opens_files {
             // Without `PWD`, Go programs would use the first preopened directory as their working
             // directory.
-            wasi.env("PWD", "/");
+            wasi.env(
+                "PWD",
+                task.working_dir.as_ref().map_or("/", |_| WORKING_DIR_ALIAS),
+            );
         }
         match task.stdin {
             TaskStdin::Text(text) => wasi.stdin(MemoryInputPipe::new(text)),
@@ -136,14 +142,17 @@ impl WasmGuestHostState {
             "/out",
             FsPerms::ReadWrite,
         )?;
-        let root_dir = opens_files
+        let root_dir = (opens_files && task.working_dir.is_none())
             .then(GuestRootDir::new)
             .transpose()
             .map_err(|_| WasmGuestSetupError::Dir("/"))?;
+        let working_dir = task.working_dir.as_deref();
+        let root = working_dir.or(root_dir.as_ref().map(|it| &*it.0));
+        preopen(&mut wasi, root, "/", FsPerms::ReadWrite)?;
         preopen(
             &mut wasi,
-            root_dir.as_ref().map(|root_dir| &*root_dir.0),
-            "/",
+            working_dir,
+            WORKING_DIR_ALIAS,
             FsPerms::ReadWrite,
         )?;
         Ok(Self {

@@ -8,8 +8,8 @@
 //! Invariants:
 //! - A spare host is started before it is needed.
 //! - A host that has exited is never reused, and its directories are removed.
-//! - A host runs tasks of only one job, since a guest that escaped the WebAssembly sandbox could
-//!   read the inputs of the next.
+//! - A host runs tasks of only one [`WasmHostTenant`], since a guest that escaped the WebAssembly
+//!   sandbox could read the inputs of the next.
 //!
 //! See also: `wasm_host` is the code that runs inside the child process.
 
@@ -23,13 +23,13 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Signal, kill_process};
-use swarm_protocol::{FreezerState, JobId};
+use swarm_protocol::{FreezerState, Hash, JobId};
 
 use super::message::{WasmHostKernelProtections, WasmHostRequest, WasmHostResponse, receive, send};
 use super::wasm_host::{CAPTURE_FILES, run_wasm_host};
@@ -46,6 +46,8 @@ use crate::task::{CaptureFileRegion, CapturedStreamSize};
 const WASM_HOST_VARIABLE: &str = "SWARM_WORKER";
 /// The environment variable that tells a wasm host to lower its priority.
 const LOW_PRIORITY_VARIABLE: &str = "SWARM_WORKER_LOW_PRIORITY";
+/// The environment variable that tells a wasm host to compile, and with how many threads.
+const COMPILER_THREADS_VARIABLE: &str = "SWARM_WORKER_COMPILER_THREADS";
 /// The read timeout of a wasm host's socket, at which the node looks after a busy host.
 const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a wasm host to report that it is ready, generous enough for a busy machine.
@@ -97,7 +99,9 @@ pub fn run_wasm_host_if_requested() {
         let _already_a_leader = rustix::process::setsid();
         priority::lower_process(None);
     }
-    std::process::exit(match run_wasm_host(readable_dir.as_ref()) {
+    let threads = std::env::var(COMPILER_THREADS_VARIABLE).ok();
+    let threads = threads.and_then(|it| it.parse().ok());
+    std::process::exit(match run_wasm_host(readable_dir.as_ref(), threads) {
         Ok(()) => 0,
         Err(error) => {
             // The node reads this message from the host's stderr.
@@ -119,9 +123,21 @@ pub fn probe_protections(
     )
 }
 
+/// Whose tasks a wasm host runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WasmHostTenant {
+    pub job: JobId,
+    /// Equal for the jobs that may share a host, until a guest traps in it.
+    pub sharing_key: Option<Hash>,
+}
+
+type StartedHost = Result<WasmHostHandle, WasmHostError>;
+
 /// Supplies wasm host processes, keeping one spare started in advance.
 pub struct WasmHostProcessPool {
-    ready: Mutex<Receiver<Result<WasmHostHandle, WasmHostError>>>,
+    ready: Mutex<Receiver<StartedHost>>,
+    /// Asks for a host that compiles with this many threads.
+    compiler_requests: Sender<(usize, Sender<StartedHost>)>,
     /// Signals that a host is needed now, skipping [`SPARE_START_DELAY`].
     demand: SyncSender<()>,
     /// Wasm host processes that cannot be reused, such as those of earlier jobs. Killing them is
@@ -153,8 +169,10 @@ impl WasmHostProcessPool {
         // A rendezvous channel: the spare host waits in `send` until it is taken.
         let (supply, ready) = sync_channel(0);
         let (demand, demanded) = sync_channel(1);
+        let (compiler_requests, requested_compilers) = channel();
         let pool = Self {
             ready: Mutex::new(ready),
+            compiler_requests,
             demand,
             retired: Arc::default(),
             counts: Arc::default(),
@@ -162,9 +180,17 @@ impl WasmHostProcessPool {
         let scratch = scratch.to_owned();
         let retired = Arc::clone(&pool.retired);
         let counts = Arc::clone(&pool.counts);
+        let start =
+            move |threads| WasmHostHandle::start(&command, &scratch, priority, threads, &counts);
+        let start_compiler = start.clone();
+        let supply_compilers = move || {
+            for (threads, reply) in requested_compilers {
+                let _no_longer_wanted = reply.send(start_compiler(Some(threads)));
+            }
+        };
         let supply_spares = move || {
             loop {
-                let spare = WasmHostHandle::start(&command, &scratch, priority, &counts);
+                let spare = start(None);
                 let to_kill = std::mem::take(&mut *retired.lock());
                 drop(to_kill);
                 if supply.send(spare).is_err() {
@@ -173,33 +199,52 @@ impl WasmHostProcessPool {
                 let _demanded_or_timed_out = demanded.recv_timeout(SPARE_START_DELAY);
             }
         };
-        // Spawn hosts from a long-lived thread, because they die with the thread that started them.
+        // Spawn hosts from long-lived threads, because they die with the thread that started them.
         thread::Builder::new()
             .name("wasm-host-pool".into())
             .spawn(supply_spares)?;
+        thread::Builder::new()
+            .name("wasm-compilers".into())
+            .spawn(supply_compilers)?;
         Ok(pool)
     }
 
-    /// Returns a wasm host process for tasks of `job`. Reuses the caller's `previous` one if it is
-    /// alive and has run no other job's tasks, and otherwise takes a fresh one.
-    pub fn for_job(
+    /// Returns a wasm host process for tasks of `tenant`. Reuses the caller's `previous` one if it is
+    /// alive and may run them, and otherwise takes a fresh one.
+    pub fn for_tenant(
         &self,
-        job: JobId,
+        tenant: WasmHostTenant,
         previous: Option<WasmHostHandle>,
     ) -> Result<WasmHostHandle, WasmHostError> {
-        match previous {
-            Some(host) if host.job.is_none_or(|served| served == job) && host.is_alive() => {
-                return Ok(WasmHostHandle {
-                    job: Some(job),
-                    ..host
-                });
+        let host = match previous {
+            Some(host) if host.may_serve(tenant) && host.is_alive() => host,
+            unusable => {
+                self.retired.lock().extend(unusable);
+                self.take()?
             }
-            unusable => self.retired.lock().extend(unusable),
-        }
+        };
+        // A host that has run two modules of one job serves no other job.
+        let sharing_key = tenant
+            .sharing_key
+            .filter(|key| host.tenant.is_none_or(|it| it.sharing_key == Some(*key)));
         Ok(WasmHostHandle {
-            job: Some(job),
-            ..self.take()?
+            tenant: Some(WasmHostTenant {
+                sharing_key,
+                ..tenant
+            }),
+            ..host
         })
+    }
+
+    /// Starts a wasm host that compiles with up to this many threads.
+    pub fn take_compiler(&self, threads: usize) -> Result<WasmHostHandle, WasmHostError> {
+        let cpus = thread::available_parallelism().map_or(1, usize::from);
+        let (reply, started) = channel();
+        let _exited = self.compiler_requests.send((threads.clamp(1, cpus), reply));
+        started
+            .recv()
+            .map_err(io::Error::other)??
+            .wait_until_ready()
     }
 
     /// Takes a fresh wasm host that has not served any request.
@@ -237,8 +282,10 @@ pub struct WasmHostHandle {
     consumed: [u64; 2],
     memory_bytes: u64,
     protections: WasmHostKernelProtections,
-    /// The job that this host is dedicated to, once it has one.
-    job: Option<JobId>,
+    /// Set once the host has been given tasks.
+    tenant: Option<WasmHostTenant>,
+    /// Whether a guest has ended with a trap, as an attempt to escape might.
+    pub(super) has_trapped: bool,
     dir: ScratchDir,
     /// The directory that the host can read but not modify.
     readable_dir: ScratchDir,
@@ -249,6 +296,7 @@ impl WasmHostHandle {
         command: &[OsString],
         scratch: &Path,
         priority: TaskPriority,
+        compiler_threads: Option<usize>,
         counts: &Arc<WasmHostProcessCounts>,
     ) -> Result<Self, WasmHostError> {
         let dir = ScratchDir::new("host-", scratch)?;
@@ -282,6 +330,7 @@ impl WasmHostHandle {
         if priority == TaskPriority::Low {
             host.env(LOW_PRIORITY_VARIABLE, "");
         }
+        host.envs(compiler_threads.map(|it| (COMPILER_THREADS_VARIABLE, it.to_string())));
         let child = spawn(&mut host).map_err(|source| WasmHostError::Start {
             command: program.clone(),
             source,
@@ -295,9 +344,17 @@ impl WasmHostHandle {
             consumed: [0; 2],
             memory_bytes: 0,
             protections,
-            job: None,
+            tenant: None,
+            has_trapped: false,
             dir,
             readable_dir,
+        })
+    }
+
+    fn may_serve(&self, next: WasmHostTenant) -> bool {
+        self.tenant.is_none_or(|served| {
+            let is_shared = served.sharing_key.is_some() && served.sharing_key == next.sharing_key;
+            served.job == next.job || (is_shared && !self.has_trapped)
         })
     }
 
@@ -440,7 +497,7 @@ impl Read for ResponseReader<'_> {
                 self.time_left = self.time_left.saturating_sub(RESPONSE_POLL_INTERVAL);
             }
             // A host has no session of its own before it is ready, and no job either.
-            if self.host.job.is_some() {
+            if self.host.tenant.is_some() {
                 process.lower_session();
             }
         }

@@ -1,6 +1,6 @@
 //! Summarizes a module without compiling it, to show users what it requires.
 
-use wasmparser::types::EntityType;
+use wasmparser::types::{EntityType, Types};
 use wasmparser::{Parser, Payload, Validator, WasmFeatures};
 
 use crate::wasm::component;
@@ -60,7 +60,7 @@ impl WasmModuleInfo {
         validate::check_header(bytes)?;
         let types = Validator::new_with_features(WasmFeatures::all()).validate_all(bytes)?;
         if Parser::is_component(bytes) {
-            return Self::inspect_component(bytes);
+            return Self::inspect_component(bytes, &types);
         }
         let types = types.as_ref();
         let imports = types.core_imports().into_iter().flatten().take(LISTED_MAX);
@@ -86,8 +86,8 @@ impl WasmModuleInfo {
         Ok(inspection)
     }
 
-    fn inspect_component(bytes: &[u8]) -> Result<Self, InvalidWasmModuleError> {
-        let found = component::interfaces(bytes)?;
+    fn inspect_component(bytes: &[u8], types: &Types) -> Result<Self, InvalidWasmModuleError> {
+        let found = component::interfaces(bytes, types)?;
         let describe = |name: &&str| {
             let (package, interface) = name.split_once('/').unwrap_or((name, ""));
             WasmImport {
@@ -116,6 +116,12 @@ impl WasmModuleInfo {
         };
         inspection.measure_sections(bytes)?;
         Ok(inspection)
+    }
+
+    /// Whether the program imports a function with which it could open a file.
+    pub fn may_open_files(&self) -> bool {
+        let opens = |it: &WasmImport| it.name == "path_open" || it.module == "wasi:filesystem";
+        self.imports.iter().any(opens)
     }
 
     /// Whether the program imports a function with which it could read standard input.

@@ -41,7 +41,8 @@ pub use confine::isolate_abstract_sockets;
 pub use engine::{WasmEngine, WasmEngineInitError};
 pub use host::{
     INPUTS_DIR, WasmHostError, WasmHostExit, WasmHostHandle, WasmHostProcess,
-    WasmHostProcessCounts, WasmHostProcessPool, probe_protections, run_wasm_host_if_requested,
+    WasmHostProcessCounts, WasmHostProcessPool, WasmHostTenant, probe_protections,
+    run_wasm_host_if_requested,
 };
 pub use inspect::{WasmImport, WasmModuleInfo};
 pub use message::{WasmHostKernelProtections, WasmProgram};

@@ -122,7 +122,7 @@ fn features() -> WasmFeatures {
 pub(crate) fn check(bytes: &[u8], entry: Option<&str>) -> Result<u64, InvalidWasmModuleError> {
     let types = parse(bytes)?;
     if Parser::is_component(bytes) {
-        return component::check(bytes, entry);
+        return component::check(bytes, &types, entry);
     }
     check_imports(types.as_ref())?;
     check_tables(types.as_ref())?;

@@ -42,8 +42,11 @@ const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(20);
 const CACHED_MODULES_MAX: usize = 8;
 
 /// Runs the wasm host until the node closes the socket. The process can write only in its working
-/// directory, and read only there and below `read_only_dir`.
-pub(crate) fn run_wasm_host(read_only_dir: &Path) -> io::Result<()> {
+/// directory, and read only there and below `read_only_dir`. It needs `compiler_threads` to compile.
+pub(crate) fn run_wasm_host(
+    read_only_dir: &Path,
+    compiler_threads: Option<usize>,
+) -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     // Open `/proc/self/pagemap` now, before Landlock denies access to it.
     memory::supports_pagemap_scan();
@@ -52,6 +55,9 @@ pub(crate) fn run_wasm_host(read_only_dir: &Path) -> io::Result<()> {
     let capture_files = [stdout?, stderr?];
     let has_landlock = confine::drop_privileges(read_only_dir);
     let watchdog = WasmWatchdog::start()?;
+    if let Some(count) = compiler_threads {
+        start_compiler_threads(count)?;
+    }
     let serve = move || {
         let protections = confine::apply_seccomp(has_landlock);
         send(&socket, &WasmHostResponse::Ready(protections))?;
@@ -74,6 +80,16 @@ pub(crate) fn run_wasm_host(read_only_dir: &Path) -> io::Result<()> {
     host_thread
         .join()
         .unwrap_or_else(|_| Err(io::Error::other("the wasm host panicked")))
+}
+
+/// Starts the threads on which wasmtime compiles, and waits for them, since seccomp would deny that later.
+fn start_compiler_threads(count: usize) -> io::Result<()> {
+    let pool = rayon::ThreadPoolBuilder::new()
+        .num_threads(count)
+        .stack_size(STACK_BYTES);
+    pool.build_global().map_err(io::Error::other)?;
+    rayon::broadcast(|_| ());
+    Ok(())
 }
 
 struct WasmHost {

@@ -146,8 +146,22 @@ fn http_may_be_imported_but_not_used() {
 }
 
 #[test]
+fn imports_of_types_need_no_support() {
+    let finished = run_text(
+        r#"(import "my:app/types" (instance (type $kinds (enum "a" "b")) (export "kind" (type (eq $kinds)))))
+        (type $point (record (field "x" u32)))
+        (import "point" (type (eq $point)))
+        (core module $main (func (export "run") (result i32) (i32.const 0)))
+        (core instance $main (instantiate $main))"#,
+    );
+    assert_eq!(finished.status, AttemptStatus::Exited(0));
+}
+
+#[test]
 fn unknown_interface_and_entry_are_refused() {
-    let foreign = wat::parse_str(r#"(component (import "my:gpu/draw" (instance)))"#).unwrap();
+    let foreign =
+        wat::parse_str(r#"(component (import "my:gpu/draw" (instance (export "line" (func)))))"#)
+            .unwrap();
     let inspection = WasmModuleInfo::inspect(&foreign).unwrap();
     assert_eq!(inspection.unsupported_namespaces(), ["my:gpu"]);
     assert!(

@@ -146,6 +146,7 @@ impl<'a> TestTaskSpec<'a> {
             out_dir: self.out_dir.map(Path::to_owned),
             seed: Hash::from_bytes(self.seed),
             clock_start_unix_s: self.clock_start_unix_s,
+            working_dir: None,
             checkpoints: None,
         };
         let files = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());

@@ -364,8 +364,7 @@ fn format_cause(cause: &TaskStateCause, now_unix_ms: u64) -> String {
                 } else {
                     String::new()
                 };
-                let compiles = it.compiling_bytes.map(|len| format!("compiling a module of {}", format_bytes(len)));
-                let activity = it.download.map(format_download).or(compiles);
+                let activity = it.download.map(format_download);
                 format!(
                     "{}{tasks} for {}{}",
                     sanitize(&it.node.name),
@@ -396,6 +395,12 @@ pub fn format_download(download: DownloadProgress) -> String {
     let activity = match download.content {
         DownloadContent::Software if download.total_bytes == Some(download.received_bytes) => {
             return "unpacking software".to_owned();
+        }
+        DownloadContent::CompiledModule => {
+            return format!(
+                "compiling a module of {}",
+                format_bytes(download.received_bytes)
+            );
         }
         DownloadContent::Software => "receiving software",
         DownloadContent::Inputs => "fetching inputs",

@@ -947,7 +947,8 @@ pub(super) struct ModuleRunArgs {
     /// A .wasm file, blake3:HEX, or a published name such as sh.example.loudify@1
     #[arg(value_name = "FILE|NAME")]
     pub(super) module: String,
-    /// The module's arguments; write `--` before them if one starts with a hyphen
+    /// The module's arguments, and then perhaps `::: ITEM...` as for `swarm run`; write `--` before
+    /// them if one starts with a hyphen
     #[arg(value_name = "ARG")]
     pub(super) arguments: Vec<String>,
     /// Run one task per number in this range, such as 0..100; `{{ item }}` is the number

@@ -43,6 +43,7 @@ pub(super) async fn attach(client: &SwarmClient, args: &AttachArgs) -> Result<()
                 .clone()
                 .unwrap_or_else(|| PathBuf::from(default_directory)),
             replace: false,
+            working_directory_read_at: None,
         }),
     };
     let received = receive_results(client, &job.item.job, options);

@@ -57,6 +57,7 @@ pub(super) async fn get(
         include: &args.include,
         destination: &destination,
         replace: args.force,
+        working_directory_read_at: None,
     };
     let downloads = download_files(client, &tree, &request).await?;
     if downloads.items.is_empty() {

@@ -35,6 +35,7 @@ mod jobs;
 mod label;
 mod logging;
 mod logs;
+mod module_arguments;
 mod module_run;
 mod modules;
 mod node;

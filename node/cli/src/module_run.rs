@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use swarm_api::view::{JobFailureRemedy, JobStatusExplanation, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode};
@@ -14,11 +15,12 @@ use swarm_client::receive::{OutputDestination, ReceiveOptions, receive_results};
 use swarm_client::submit::{SubmissionMode, upload_and_submit};
 use swarm_executor::WasmModuleInfo;
 use swarm_jobfile::{JobFileTable, MODULE_BYTES_MAX, ModuleReference, text};
-use swarm_protocol::JobState;
+use swarm_protocol::{JobState, WORKING_DIRECTORY};
 
 use crate::args::{GlobalArgs, ModuleRunArgs};
 use crate::interrupts::cancel_on_interrupt;
 use crate::job_options::{STAGE_NAME, invalid_job};
+use crate::module_arguments::ModuleArguments;
 use crate::modules::read_limited;
 use crate::node::{CliNodeConnection, NO_NODE_NOTICE, is_node_running, node_dir};
 use crate::stdin;
@@ -32,11 +34,17 @@ struct ModuleInvocation<'a> {
     lines: Option<PathBuf>,
     /// The file that tasks read as standard input.
     stdin: Option<PathBuf>,
+    arguments: ModuleArguments,
+    /// Whether the tasks' new files are delivered.
+    keeps_working_directory: bool,
 }
 
 /// Runs `swarm module run`.
 pub(crate) async fn run(global: &GlobalArgs, args: &ModuleRunArgs) -> Result<(), ApiError> {
-    let job = ModuleInvocation::read(args)?.job()?;
+    let read_at = SystemTime::now();
+    let Some(job) = ModuleInvocation::read(args)?.job()? else {
+        return Ok(());
+    };
     let lacks_node =
         !args.local && global.node.is_none() && !is_node_running(&node_dir(global)?).await;
     let is_embedded = args.local || lacks_node;
@@ -59,7 +67,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &ModuleRunArgs) -> Result<(),
         let submission = upload_and_submit(node.client(), &plan, &[], SubmissionMode::Attached);
         let submitted = cancel_on_interrupt(node.client(), submission).await?;
         crate::run::print_reuse(&submitted);
-        let results = receive(args, &node, &submitted);
+        let results = receive(args, &node, &submitted, read_at);
         replicate_on_interrupt(node.client(), &submitted, results).await
     }
     .await;
@@ -72,6 +80,7 @@ async fn receive(
     args: &ModuleRunArgs,
     node: &CliNodeConnection,
     submitted: &SubmitResponse,
+    read_at: SystemTime,
 ) -> Result<(), ApiError> {
     let client = node.client();
     let options = ReceiveOptions {
@@ -88,6 +97,7 @@ async fn receive(
                 .clone()
                 .unwrap_or_else(|| PathBuf::from(&submitted.id)),
             replace: args.force,
+            working_directory_read_at: (!args.volunteers).then_some(read_at),
         }),
     };
     let received = receive_results(client, &submitted.job, options).await?;
@@ -123,11 +133,21 @@ impl<'a> ModuleInvocation<'a> {
     /// Reads standard input if `--each-line` or the tasks need it. Without `--stdin`, tasks get what
     /// is piped into this command.
     fn read(options: &'a ModuleRunArgs) -> Result<Self, ApiError> {
+        let module = inspect(&options.module);
+        // A published module is not here to be inspected, and a missing file is reported later.
+        let may = |is_able: fn(&WasmModuleInfo) -> bool| {
+            module
+                .as_ref()
+                .map_or_else(|| !options.module.ends_with(".wasm"), is_able)
+        };
+        let may_open_files = may(WasmModuleInfo::may_open_files);
+        let arguments = ModuleArguments::expand(options, may_open_files)?;
         let is_dash = |path: &Option<PathBuf>| path.as_deref() == Some(Path::new(stdin::ARGUMENT));
         let is_for_lines = is_dash(&options.each_line);
         let is_piped = options.stdin.is_none() && !is_for_lines && stdin::is_piped();
         let is_forwarded = is_dash(&options.stdin) || is_piped;
-        let is_for_tasks = is_forwarded && may_read_stdin(&options.module);
+        // Otherwise this command need not wait for the end of a pipe.
+        let is_for_tasks = is_forwarded && may(WasmModuleInfo::may_read_stdin);
         let has_bytes = (is_for_lines || is_for_tasks) && stdin::spool().map_err(stdin_error)?;
         let lines = if is_for_lines {
             Some(stdin::PATH.into())
@@ -143,28 +163,41 @@ impl<'a> ModuleInvocation<'a> {
             options,
             lines,
             stdin,
+            arguments,
+            keeps_working_directory: may_open_files && !options.volunteers,
         })
     }
 
-    fn job(&self) -> Result<JobFileTable, ApiError> {
+    /// Returns `None` if there are no items.
+    fn job(self) -> Result<Option<JobFileTable>, ApiError> {
+        if self.arguments.is_empty() {
+            return Ok(None);
+        }
         let options = self.options;
         let each = self.lines.as_deref().map(|file| path_table("lines", file));
         let stdin = self.stdin.as_deref().map(|file| path_table("file", file));
         let module = module_reference(&options.module);
         let task = JobFileTable::new()
             .with("wasm", module.as_str())
-            .with_non_empty("args", options.arguments.clone())
             .with_optional("array", options.range.as_deref())
             .with_optional("each", each)
             .with_optional("stdin", stdin)
             .with_non_empty("inputs", self.inputs()?)
             .with_non_empty("outputs", options.outputs.clone())
+            .with_optional(
+                "outputs",
+                self.keeps_working_directory
+                    .then(|| outputs_with_working_directory(&options.outputs)),
+            )
             .with_optional("timeout", options.timeout.as_deref());
-        let task = options.job.with_task_keys(task, None, None);
+        let task = options
+            .job
+            .with_task_keys(self.arguments.add_to(task), None, None);
         let job = options.job.job_keys(&program_name(&module), options.jobs);
-        Ok(job
-            .with_optional("volunteers", options.volunteers.then_some(true))
-            .with("task", JobFileTable::new().with(STAGE_NAME, task)))
+        Ok(Some(
+            job.with_optional("volunteers", options.volunteers.then_some(true))
+                .with("task", JobFileTable::new().with(STAGE_NAME, task)),
+        ))
     }
 
     /// Builds the `inputs` table from the `--include` options.
@@ -182,19 +215,15 @@ impl<'a> ModuleInvocation<'a> {
     }
 }
 
-/// Whether the module can read standard input. If it cannot, this command does not wait for the end
-/// of a pipe.
-fn may_read_stdin(module: &str) -> bool {
-    let path = Path::new(module);
-    let imports_read = |bytes: Vec<u8>| {
-        let inspection = WasmModuleInfo::inspect(&bytes);
-        inspection.is_ok_and(|module| module.may_read_stdin())
-    };
-    if path.exists() {
-        read_limited(path, MODULE_BYTES_MAX).is_ok_and(imports_read)
-    } else {
-        !module.ends_with(".wasm")
-    }
+fn outputs_with_working_directory(declared: &[String]) -> JobFileTable {
+    let rule = |is_required: bool| JobFileTable::new().with("required", is_required);
+    let declared = declared.iter().map(|it| (it.clone(), rule(true)));
+    JobFileTable::from_iter(declared).with(WORKING_DIRECTORY, rule(false))
+}
+
+fn inspect(module: &str) -> Option<WasmModuleInfo> {
+    let bytes = read_limited(Path::new(module), MODULE_BYTES_MAX).ok()?;
+    WasmModuleInfo::inspect(&bytes).ok()
 }
 
 fn stdin_error(error: io::Error) -> ApiError {
@@ -335,6 +364,10 @@ mod tests {
         let CliSubcommand::Module(ModuleSubcommand::Run(args)) = cli.command else {
             panic!("module run")
         };
-        ModuleInvocation::read(&args).unwrap().job().unwrap()
+        ModuleInvocation::read(&args)
+            .unwrap()
+            .job()
+            .unwrap()
+            .unwrap()
     }
 }

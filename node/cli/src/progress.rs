@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, WeakProgressBar}
 use swarm_api::view::{JobDetail, JobListEntry};
 use swarm_client::frontend::TransferProgress;
 
-use super::output::{format_bytes, format_short_duration, format_task_counts};
+use super::output::{format_short_duration, format_task_counts};
 
 /// Interval between progress lines without a terminal: short enough to show activity, long enough
 /// to keep logs small.
@@ -48,20 +48,13 @@ impl JobProgressDisplay {
     }
 
     /// Displays the job's current progress. Only a bar shows the `transfer` that it waits for.
-    pub(super) fn update(
-        &mut self,
-        JobDetail { item, stages, .. }: &JobDetail,
-        transfer: Option<&str>,
-    ) {
+    pub(super) fn update(&mut self, JobDetail { item, .. }: &JobDetail, transfer: Option<&str>) {
         let initially_finished = *self.initially_finished.get_or_insert(item.finished());
         let mut text = format_progress_line(
             item,
             item.finished() - initially_finished.min(item.finished()),
             self.started.elapsed(),
         );
-        if let Some(len) = stages.iter().find_map(|stage| stage.compiling_bytes) {
-            text.push_str(&format!(", compiling a module of {}", format_bytes(len)));
-        }
         if let Some(bar) = &self.bar {
             text.extend(transfer.into_iter().flat_map(|it| [", ", it]));
             bar.set_length(item.tasks);

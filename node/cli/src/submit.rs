@@ -125,6 +125,7 @@ async fn submit_plan(
         destination: args.get.clone().map(|directory| OutputDestination {
             directory,
             replace: args.force,
+            working_directory_read_at: None,
         }),
     };
     let finish = async {

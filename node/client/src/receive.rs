@@ -2,7 +2,9 @@
 //! `swarm module run`, and `swarm attach` for all but command lines.
 
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
+use swarm_api::display::pluralize;
 use swarm_api::{ApiError, ErrorCode};
 
 use crate::SwarmClient;
@@ -31,6 +33,8 @@ pub struct OutputDestination {
     pub directory: PathBuf,
     /// Whether existing files are overwritten.
     pub replace: bool,
+    /// As in [`DownloadRequest`].
+    pub working_directory_read_at: Option<SystemTime>,
 }
 
 /// A finished job, which may have failed.
@@ -98,21 +102,33 @@ async fn download_or_rescue(
     selector: &JobOrTaskSelector,
     destination: &OutputDestination,
 ) -> Result<UnretrievedTaskOutputs, ApiError> {
-    let download = async |destination: &Path, replace| {
+    let read_at = destination.working_directory_read_at;
+    let download = async |destination: &Path, replace, working_directory_read_at| {
         let request = DownloadRequest {
             selector,
             include: &[],
             destination,
             replace,
+            working_directory_read_at,
         };
         let summary = download_files(client, tree, &request).await?;
-        summary.report(&*client.frontend, destination);
+        if summary.working_files > 0 {
+            client.frontend.info(format!(
+                "{} written; `swarm undo` reverses this",
+                pluralize(summary.working_files, "file")
+            ));
+        }
+        if working_directory_read_at.is_none() || !summary.items.is_empty() {
+            summary.report(&*client.frontend, destination);
+        }
         Ok::<_, ApiError>(summary.lost)
     };
     let job_directory = &tree.first().item.id;
-    match download(&destination.directory, destination.replace).await {
+    match download(&destination.directory, destination.replace, read_at).await {
         Err(conflict) if conflict.code == ErrorCode::Usage => {
-            let rescued = download(job_directory.as_ref(), false).await?.ensure_none();
+            let rescued = download(job_directory.as_ref(), false, None)
+                .await?
+                .ensure_none();
             let hint = format!(
                 "the outputs were saved in `{job_directory}`; {}",
                 conflict.hint

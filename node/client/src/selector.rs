@@ -219,7 +219,6 @@ mod tests {
             fork_join_tasks: 0,
             needs: Vec::new(),
             intermediate: false,
-            compiling_bytes: None,
             items: None,
             workspace: None,
             name: name.into(),

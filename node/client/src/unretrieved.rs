@@ -1,5 +1,6 @@
 //! Tracks lost and rejected outputs, so that a command can report them and continue with the rest.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_api::display::sanitize;
@@ -22,6 +23,8 @@ pub struct UnretrievedTaskOutputs {
     /// The names of tasks or stages whose outputs the swarm has released.
     released: Vec<String>,
     has_discarded_files: bool,
+    /// The paths in the working directory whose new versions went elsewhere.
+    conflicts: BTreeSet<String>,
 }
 
 impl UnretrievedTaskOutputs {
@@ -36,6 +39,7 @@ impl UnretrievedTaskOutputs {
             truncation: None,
             released: Vec::new(),
             has_discarded_files: false,
+            conflicts: BTreeSet::new(),
         }
     }
 
@@ -75,6 +79,11 @@ impl UnretrievedTaskOutputs {
         self.rejected.push(name.to_owned());
     }
 
+    /// Records that a file could not be written to the working directory.
+    pub fn record_conflict(&mut self, path: &str) {
+        self.conflicts.insert(path.to_owned());
+    }
+
     /// Records that the outputs of a task were released, and so are not fetched.
     pub fn record_release(&mut self, name: &str) {
         if self.released.last().is_none_or(|last| last != name) {
@@ -108,6 +117,19 @@ impl UnretrievedTaskOutputs {
     /// Fails with a list of the lost, released or rejected outputs, if there are any.
     pub fn ensure_none(&self) -> Result<(), ApiError> {
         self.ensure_none_released()?;
+        if !self.conflicts.is_empty() {
+            let names = Vec::from_iter(
+                self.conflicts
+                    .iter()
+                    .map(|it| format!("`{}`", sanitize(it))),
+            );
+            let message = format!(
+                "conflict: you or another task also changed {}",
+                display::abbreviate_list(&names)
+            );
+            return Err(ApiError::new(ErrorCode::Failed, message)
+                .hint("each task's version is in the job's directory; give each task its own file, such as `{.}.out`"));
+        }
         let Some(code) = self.code else {
             return self.ensure_none_rejected();
         };

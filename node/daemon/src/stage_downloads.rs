@@ -56,7 +56,7 @@ impl StageDownloads {
 }
 
 impl StageDownload {
-    /// Software is also waited for once it has arrived, until it is unpacked. Blocks.
+    /// Software and modules are also waited for once they have arrived, until they are unpacked or compiled. Blocks.
     fn progress(&self) -> Option<DownloadProgress> {
         let (mut received_bytes, mut known_total) = (0, Some(0));
         for hash in &self.hashes {
@@ -67,8 +67,12 @@ impl StageDownload {
                 .map(|(total, (_, len))| total + len);
         }
         let total_bytes = self.total_bytes.or(known_total);
-        let is_waiting =
-            self.content == DownloadContent::Software || total_bytes != Some(received_bytes);
+        let has_arrived = total_bytes == Some(received_bytes);
+        let is_waiting = match self.content {
+            DownloadContent::Software => true,
+            DownloadContent::Inputs => !has_arrived,
+            DownloadContent::CompiledModule => has_arrived,
+        };
         is_waiting.then_some(DownloadProgress {
             content: self.content,
             received_bytes,

@@ -19,6 +19,7 @@ use super::error::{
 use super::keys::{InputSourceConfig, JobFileInputSource, JobFileTaskDefinition};
 use super::schema::{JobFileValueSchema, TableEntries, list, parsed_string, scalar};
 use super::syntax::{Located, LocatedString};
+use super::working_directory;
 
 /// Maximum number of entries in a matrix's `exclude` or `include`. Each entry is compared with
 /// every combination.
@@ -321,6 +322,10 @@ fn expand_each(
             let Some(first) = listed.first().and_then(|strings| strings.first()) else {
                 return Ok((TaskArray::One, Vec::new()));
             };
+            if !source.working_paths.is_empty() {
+                let items = working_directory::items(listed, &source.working_paths, task, blobs)?;
+                return Ok((TaskArray::Json(blobs.add_list(at(first), &items)?), items));
+            }
             let items = listed
                 .iter()
                 .map(|strings| item_from_strings(strings, task, blobs))

@@ -170,6 +170,7 @@ pub(super) struct JobFileTaskDefinition {
     pub(super) checkpoint: Option<CheckpointConfig>,
     pub(super) dynamic: Located<bool>,
     pub(super) fork_join_tasks: Located<Option<u32>>,
+    pub(super) working_paths: Vec<LocatedString>,
     pub(super) network: Located<bool>,
     pub(super) offline: Located<bool>,
     pub(super) trace: Located<bool>,
@@ -215,6 +216,7 @@ impl Default for JobFileTaskDefinition {
             checkpoint: None,
             dynamic: Located::default(),
             fork_join_tasks: Located::default(),
+            working_paths: Vec::new(),
             network: Located::default(),
             offline: Located::default(),
             trace: Located::default(),
@@ -271,6 +273,8 @@ pub(super) struct InputSourceConfig {
     pub(super) workdir: Located<InputStagingMode>,
     /// Number of lines or files per task. 0 means the default of one.
     pub(super) batch_size: usize,
+    /// For each of the `items`, the paths in its task's working directory.
+    pub(super) working_paths: Vec<Vec<LocatedString>>,
 }
 
 #[derive(Clone)]
@@ -583,6 +587,9 @@ pub(super) static TASK_KEYS: LazyLock<JobFileTableSchema<JobFileTaskDefinition>>
             /// With `dynamic`, the number of tasks over which each generation's calls of a fork and
             /// join are distributed. The SDKs set it.
             fork_join_tasks: integer(1..=i64::from(swarm_protocol::STAGE_TASKS_MAX)).map_value(Some).spanned() => it.fork_join_tasks,
+            /// The paths that every task of a module has in its working directory. Set by
+            /// `swarm module run`.
+            working_paths: list("paths", string()) => it.working_paths,
             /// Tasks that must complete before this one starts.
             needs: list("task names", dependency()) => it.needs,
         };
@@ -736,9 +743,13 @@ fn each() -> JobFileValueSchema<InputSourceConfig> {
         /// The number of lines or files per task. Defaults to 1. As an input, a batch of lines is
         /// one text and a batch of files is a directory.
         by: integer(1..=ITEMS_MAX as i64) => it.batch_size,
+        /// For each of the `items`, the paths that a module has in its working directory. No other
+        /// path is then uploaded, and every item is a list. Set by `swarm module run`.
+        working_paths: list("lists of paths", list("paths", string())) => it.working_paths,
     }
     .exactly_one_of(&["lines", "files", "json", "items", "blobs"])
     .requires("by", &["lines", "files"])
+    .requires("working_paths", &["items"])
     .requires("exclude", &["files"])
     .build()
 }

@@ -37,6 +37,7 @@ mod tests;
 pub mod text;
 mod volunteer_outputs;
 mod walk;
+mod working_directory;
 mod workspace;
 
 use std::fs::File;

@@ -20,7 +20,7 @@ use super::keys::{
 };
 use super::syntax::Located;
 use super::walk::output_matches;
-use super::{conditions, fan_out, inputs, naming, template, workspace};
+use super::{conditions, fan_out, inputs, naming, template, working_directory, workspace};
 
 impl JobFileTaskDefinition {
     /// Returns whether all of these keys were parsed without errors.
@@ -84,6 +84,7 @@ pub(super) fn resolve_task(
     for (path, source) in &sources {
         diagnostics.ok_or_record(inputs::resolve_input(path, &source.value, task, blobs));
     }
+    diagnostics.ok_or_record(working_directory::add_inputs(task, blobs));
     diagnostics.ok_or_record(inputs::resolve_stdin(task, blobs));
     match diagnostics.ok_or_record(inputs::resolve_outputs(&task.outputs)) {
         // By default, a command's outputs are all files it leaves in its working directory.

@@ -504,10 +504,14 @@ pub(crate) fn is_template(text: &str) -> bool {
 pub fn output_dir<'a>(
     stage: &str,
     is_array: bool,
-    mut declared: impl Iterator<Item = &'a str>,
+    declared: impl Iterator<Item = &'a str>,
     task: u32,
 ) -> String {
-    if is_array && !declared.all(is_template) {
+    // A working directory leaves the other outputs where they would be without it.
+    let (working, others): (Vec<_>, Vec<_>) =
+        declared.partition(|it| *it == swarm_protocol::WORKING_DIRECTORY);
+    let deciding = if others.is_empty() { working } else { others };
+    if is_array && !deciding.into_iter().all(is_template) {
         format!("{stage}/{task}")
     } else {
         stage.to_owned()

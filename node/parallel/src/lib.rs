@@ -29,6 +29,7 @@ mod stream;
 mod template;
 mod unsupported;
 mod values;
+mod words;
 
 pub use args::ParallelArgs;
 pub use command_list::ExpandedCommand;
@@ -43,3 +44,4 @@ pub use limits::{
 pub use quoting::quote;
 pub use stream::{CommandStream, option_that_needs_all_input, streamed_input};
 pub use unsupported::{UnsupportedOption, unsupported_option};
+pub use words::{ArgumentList, expand_arguments};

@@ -283,8 +283,20 @@ impl CommandTemplate {
         (words != self.words).then_some(Self { words, ..*self })
     }
 
+    /// The template for words that no shell reads.
+    pub(crate) fn unquoted(self) -> Self {
+        Self {
+            quoting: Quoting::Nothing,
+            ..self
+        }
+    }
+
     /// The text for one command, with [`SLOT_MARKER`] for `{%}`.
     pub(crate) fn render(&self, values: TemplateValues<'_>) -> Vec<u8> {
+        self.render_words(values).join(&b' ')
+    }
+
+    pub(crate) fn render_words(&self, values: TemplateValues<'_>) -> Vec<Vec<u8>> {
         let mut rendered = Vec::new();
         for tokens in &self.words {
             let is_omitted = self.quoting == Quoting::Words
@@ -297,7 +309,7 @@ impl CommandTemplate {
         if self.quoting == Quoting::Words {
             rendered = rendered.iter().map(|word| quote(word)).collect();
         }
-        rendered.join(&b' ')
+        rendered
     }
 
     /// Renders one word, which becomes several if it receives several items.

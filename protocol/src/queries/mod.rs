@@ -33,11 +33,12 @@ const PENDING_QUERIES_MAX: usize = 16 * 1024;
 const SHARDS_LISTED_MAX: usize = 8;
 
 /// Which nodes a query may be sent to.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryScope {
     Swarm,
     /// Only this node, and only if it is among those that would be asked first.
     Local,
+    /// The trusted ones among these, whether or not they are linked.
+    Providers(Vec<NodeId>),
 }
 
 #[derive(Debug)]
@@ -94,17 +95,22 @@ impl ClusterQueryTracker {
             |key| replicas_to_query(cx, key),
         );
         let mut fallbacks: Vec<_> = linked.filter(|node| !first.contains(node)).collect();
-        match &query {
-            _ if scope == QueryScope::Local => {
+        match (scope, &query) {
+            (QueryScope::Local, _) => {
                 first.retain(|node| *node == cx.me());
                 fallbacks.clear();
             }
-            Query::Modules(name) if name.is_empty() => first = vec![cx.me()],
+            (QueryScope::Providers(providers), _) => {
+                first = providers;
+                first.retain(|node| cx.is_trusted(*node));
+                fallbacks.clear();
+            }
+            (_, Query::Modules(name)) if name.is_empty() => first = vec![cx.me()],
             // This node may be the one that submits the job, so its own view counts, too.
-            Query::ExplainJob(_) | Query::JobData(_) if !first.contains(&cx.me()) => {
+            (_, Query::ExplainJob(_) | Query::JobData(_)) if !first.contains(&cx.me()) => {
                 first.push(cx.me())
             }
-            Query::Shard { .. } => {
+            (_, Query::Shard { .. }) => {
                 // Query the replicas one at a time, rotating so that a retry after an incomplete
                 // response starts with a different one.
                 let turn = self.last_number as usize % first.len().max(1);

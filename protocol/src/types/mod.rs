@@ -65,7 +65,7 @@ pub use self::job::{
     Action, ActionCacheKey, ActionStdin, ApiClientId, AttemptContext, AttemptLimits,
     BUNDLE_SOURCES_MAX, BUNDLES_MAX, BlobBundle, BlobRef, BundleInput, BundleUsage,
     COMMAND_STAGE_NAME, COMPONENTS_PROTOCOL_VERSION, ContextVariables, DEFAULT_ENTRY,
-    DYNAMIC_TASKS_FILE, DeclaredOutput, DynamicJobParent, ENVIRONMENT_DIRECTORY,
+    DIRECTORY_MARKER, DYNAMIC_TASKS_FILE, DeclaredOutput, DynamicJobParent, ENVIRONMENT_DIRECTORY,
     ENVIRONMENT_LAYERS_MAX, ENVIRONMENT_MANIFEST_BYTES_MAX, ENVIRONMENT_MOUNTS_MAX,
     ENVIRONMENT_PROGRAMS_MAX, ENVIRONMENT_VARIANTS_MAX, EXPANSION_STAGE_NAME, Environment,
     EnvironmentManifest, EnvironmentRoot, EnvironmentTarget, EnvironmentVariant, ForkJoinState,
@@ -79,8 +79,8 @@ pub use self::job::{
     RETENTION_MS_DEFAULT, RetryPolicy, RetryableFailureKind, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX,
     STAGE_TASKS_MAX, STAGES_MAX, SYSTEM_LABEL, SharedFileFingerprint, SignedJob, StageOptions,
     StageSpec, StdinSource, TaskArray, TaskArrayParameter, TaskOutputLimits, TaskParameterFiles,
-    UNBUNDLED_BYTES_MAX, UpstreamOutputSelector, WasmModuleProgram, check_label, format_task_name,
-    is_contained_path, plan_bundles,
+    UNBUNDLED_BYTES_MAX, UpstreamOutputSelector, WORKING_DIRECTORY, WasmModuleProgram, check_label,
+    format_task_name, is_contained_path, plan_bundles,
 };
 pub use self::job_data::{
     BLOB_REPLICAS, BlobFetchPriority, BundlesByNode, DataRelease, DiskSpace, DiskUsage,

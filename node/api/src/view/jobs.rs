@@ -154,9 +154,6 @@ pub struct JobStageSummary {
     /// job's inputs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub intermediate: bool,
-    /// Size of the stage's module in bytes. Present only while the responding node is compiling it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub compiling_bytes: Option<u64>,
     /// The hash of the blob that lists the tasks' items, if the stage has such a list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub items: Option<String>,

@@ -309,7 +309,7 @@ fn warn_of_blank_last_item(commands: &[ExpandedCommand]) {
     }
 }
 
-fn expand_error(error: ExpandError) -> ApiError {
+pub(crate) fn expand_error(error: ExpandError) -> ApiError {
     if let ExpandError::Replacement(cause) = &error
         && let Some(of_url_item) = cause.downcast_ref::<ApiError>()
     {

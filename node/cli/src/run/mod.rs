@@ -27,6 +27,7 @@ mod target;
 mod tests;
 mod url_items;
 
+pub(crate) use self::command_source::expand_error;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

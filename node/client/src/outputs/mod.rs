@@ -18,11 +18,13 @@
 mod bucket;
 mod earlier_downloads;
 mod volunteers;
+mod working_directory;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use futures::{StreamExt, stream};
 use schemars::JsonSchema;
@@ -37,7 +39,7 @@ use swarm_jobfile::{VolunteerOutputRules, output_dir};
 use swarm_protocol::output_packs::{
     LocatedOutputFile, PACK_LIST_BYTES_MAX, PackPosition, locate_outputs,
 };
-use swarm_protocol::{BlobRef, Hash, OutputFile, TaskOutputFilePath, codec};
+use swarm_protocol::{BlobRef, Hash, OutputFile, TaskOutputFilePath, WORKING_DIRECTORY, codec};
 use tokio::io::AsyncWriteExt;
 
 use self::earlier_downloads::EarlierDownloads;
@@ -81,6 +83,8 @@ pub struct DownloadRequest<'a> {
     pub destination: &'a Path,
     /// Whether existing files are overwritten.
     pub replace: bool,
+    /// When the current directory was read, if the files of a module's working directory go there.
+    pub working_directory_read_at: Option<SystemTime>,
 }
 
 /// Downloads the files of the selected tasks that have finished.
@@ -99,11 +103,13 @@ pub async fn download_files(
         include,
         destination,
         replace,
+        working_directory_read_at,
     } = *request;
     let job = tree.first();
     let mut summary = OutputDownloadSummary {
         items: Vec::new(),
         changed_files: None,
+        working_files: 0,
         lost: UnretrievedTaskOutputs::new(&client.frontend),
     };
     let lost = &mut summary.lost;
@@ -116,19 +122,28 @@ pub async fn download_files(
         if needs_claim {
             check_new_directory(destination)?;
         }
+        let mut files = list_outputs(client, tree, selector, include, lost).await?;
+        if let Some(read_at) = working_directory_read_at {
+            files =
+                working_directory::deliver(client, &job.item, files, read_at, &mut summary).await?;
+            if files.is_empty() {
+                return Ok(summary);
+            }
+        }
         let run = download_run(client, &job.item.id, &job.item.job, replace)?;
         let directory = DownloadDir::open(destination, run)?;
         if needs_claim {
             claim_directory(&directory, &job.item)?;
         }
-        let files = list_outputs(client, tree, selector, include, lost).await?;
         let downloader = OutputDownloader {
             directory: directory.clone(),
             replace,
             earlier: EarlierDownloads::open(destination).ok(),
             conflicting: conflicting_paths(&files),
         };
-        let items = downloader.download_files(client, files, lost).await;
+        let items = downloader
+            .download_files(client, files, &mut summary.lost)
+            .await;
         finish_download(client, &directory);
         summary.items = items?;
     }
@@ -154,6 +169,7 @@ pub async fn download_blob(
     let target = directory.target(path.file_name().unwrap_or_default(), blob.hash, blob.len);
     let file = OutputFileToDownload {
         path: String::new(),
+        other_path: None,
         hash: blob.hash,
         len: blob.len,
         position: None,
@@ -205,6 +221,8 @@ pub struct OutputDownloadSummary {
     pub items: Vec<DownloadedOutputFile>,
     /// For a job with a workspace, the number of files that were written.
     pub changed_files: Option<u64>,
+    /// The number of files of a module's working directory that are now in the current one.
+    pub working_files: u64,
     pub lost: UnretrievedTaskOutputs,
 }
 
@@ -256,6 +274,8 @@ impl std::fmt::Display for OutputDownloadSummary {
 pub struct OutputFileToDownload {
     /// The path relative to the destination directory.
     path: String,
+    /// For a file of a module's working directory, its path there.
+    other_path: Option<String>,
     hash: Hash,
     len: u64,
     /// Set if the file is in a pack.
@@ -313,19 +333,30 @@ impl OutputFileToDownload {
         LocatedOutputFile { file, position }: &LocatedOutputFile,
         source: Arc<TaskOutputOrigin>,
     ) -> Self {
-        let path = if directory.is_empty() {
-            file.path.to_string()
-        } else {
-            format!("{directory}/{}", &*file.path)
-        };
+        let inner = file
+            .path
+            .strip_prefix(WORKING_DIRECTORY)
+            .and_then(|it| it.strip_prefix('/'));
+        let name = inner.unwrap_or(&file.path);
         Self {
-            path,
+            path: match directory {
+                "" => name.to_owned(),
+                _ => format!("{directory}/{name}"),
+            },
+            other_path: inner.map(str::to_owned),
             hash: file.hash,
             len: file.len,
             position: *position,
             is_executable: file.is_executable,
             violation: None,
             source,
+        }
+    }
+
+    /// Moves a file between its task's directory and the working directory.
+    fn swap_paths(&mut self) {
+        if let Some(other) = &mut self.other_path {
+            std::mem::swap(&mut self.path, other);
         }
     }
 
@@ -735,6 +766,7 @@ mod tests {
     fn a_volunteer_cannot_supply_the_output_of_another_task() {
         let file = |path: &str, bytes: &[u8], is_volunteer| OutputFileToDownload {
             path: path.into(),
+            other_path: None,
             hash: Hash::of(bytes),
             len: 0,
             position: None,

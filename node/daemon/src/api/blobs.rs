@@ -137,8 +137,7 @@ async fn post_batch(
     });
     let stored = stored.await.map_err(|error| blob_api_error(&error))?;
     api.handle.collector.on_uploaded(&guard.hashes());
-    // Small blobs are never announced to other nodes, and queueing them would delay the
-    // announcement of large ones.
+    // Queueing small blobs would delay the announcement of large ones. A job announces its modules.
     let large = stored.iter().filter(|(_, len)| *len > GROUP_BYTES);
     large.for_each(|(hash, _)| api.handle.fetcher.notify_stored(*hash));
     let item = |(hash, len_bytes): (Hash, u64)| BlobInfo {

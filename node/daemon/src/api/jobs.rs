@@ -247,12 +247,6 @@ async fn job(
     }
     let (spec, status) = wait_for_job(&api.handle, &id, job, timeout).await?;
     let mut detail = convert::job_detail(&api.handle, job, &spec, &status);
-    for (item, stage) in detail.stages.iter_mut().zip(&spec.stages) {
-        item.compiling_bytes = stage
-            .program
-            .as_module()
-            .and_then(|module| api.handle.work.compiling_module_len(module.wasm));
-    }
     detail.next_generation = api
         .handle
         .next_generation(job, &spec, &status)

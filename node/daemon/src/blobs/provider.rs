@@ -1,4 +1,4 @@
-//! Announces large blobs in the Kademlia DHT, so that nodes which know only the hash can find them.
+//! Announces large blobs and WebAssembly modules in the Kademlia DHT, so that nodes which know only the hash can find them.
 //!
 //! Invariants:
 //! - Only one DHT query runs at a time.
@@ -8,6 +8,8 @@
 //! missed.
 
 use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +22,11 @@ use crate::blocking::blocking;
 use crate::network::Network;
 use crate::supervisor::ServiceError;
 
-/// Smaller blobs are not announced in the DHT: they are found through their job, and a lookup costs
+/// Smaller blobs, except modules, are not announced in the DHT: they are found through their job, and a lookup costs
 /// more than fetching one.
 const PROVIDED_BYTES_MIN: u64 = 1 << 20;
+/// How every module and component starts.
+const WASM_MAGIC: [u8; 4] = *b"\0asm";
 /// The maximum number of blobs announced in the DHT. One query per blob per day is little traffic
 /// at this size.
 const PROVIDED_MAX: usize = 4096;
@@ -77,8 +81,8 @@ impl BlobAnnouncer {
             };
             for hash in hashes {
                 if !announced_at.contains_key(&hash)
-                    && self.is_large_enough(hash).await
                     && announced_at.len() < PROVIDED_MAX
+                    && self.is_worth_announcing(hash).await
                 {
                     self.network.provide(hash).await;
                     announced_at.insert(hash, Instant::now());
@@ -98,8 +102,13 @@ impl BlobAnnouncer {
         stored.into_iter().map(|blob| blob.hash).collect()
     }
 
-    async fn is_large_enough(&self, hash: Hash) -> bool {
-        let blobs = self.blobs.clone();
-        blocking(move || blobs.len(hash).is_ok_and(|len| len >= PROVIDED_BYTES_MIN)).await
+    async fn is_worth_announcing(&self, hash: Hash) -> bool {
+        let path = self.blobs.path(hash);
+        let examine = move || {
+            let (mut file, mut start) = (File::open(path)?, [0; WASM_MAGIC.len()]);
+            file.read_exact(&mut start)?;
+            io::Result::Ok(start == WASM_MAGIC || file.metadata()?.len() >= PROVIDED_BYTES_MIN)
+        };
+        blocking(examine).await.unwrap_or(false)
     }
 }

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_protocol::{
-    Checkpoint, ClientNotification, Event, JobId, JobState, JobStatus, Query, QueryResponse,
-    ShardId, SignedJob, UserRequestRejection,
+    Checkpoint, ClientNotification, Event, JobId, JobState, JobStatus, NodeId, Query,
+    QueryResponse, ShardId, SignedJob, UserRequestRejection,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -153,6 +153,24 @@ impl ProtocolCoreHandle {
             }
         }
         Err(ProtocolCoreCommandError::TimedOut)
+    }
+
+    /// Asks some nodes for a job that its replicas and the linked nodes do not know.
+    pub(crate) async fn job_from(
+        &self,
+        job: JobId,
+        providers: Vec<NodeId>,
+    ) -> Result<(SignedJob, JobStatus), ProtocolCoreCommandError> {
+        let query = Query::Job(job);
+        let event = |token| Event::ProviderQuery {
+            token,
+            query,
+            providers,
+        };
+        match self.command(event, query_response).await? {
+            QueryResponse::Job { job, status } => Ok((job, status)),
+            _ => Err(UserRequestRejection::Unknown.into()),
+        }
     }
 
     /// Submits a job whose blobs are on this node; returns once it is acknowledged or, if it is

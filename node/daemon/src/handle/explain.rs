@@ -97,9 +97,6 @@ impl NodeHandle {
                 .map(|reason| self.add_failed_item(&spec, reason)),
         )
         .await;
-        reasons
-            .iter_mut()
-            .for_each(|reason| self.add_compilation_status(&spec, reason));
         join_all(
             reasons
                 .iter_mut()
@@ -171,26 +168,7 @@ impl NodeHandle {
         }
     }
 
-    /// Records the module's size in `reason` if tasks assigned to this node are still waiting for
-    /// it to compile.
-    fn add_compilation_status(&self, spec: &JobSpec, reason: &mut TaskStateExplanation) {
-        let TaskStateCause::Running { nodes } = &mut reason.cause else {
-            return;
-        };
-        let stage = spec
-            .stages
-            .iter()
-            .find(|stage| Some(&stage.name) == reason.stage.as_ref());
-        let me = self.node().to_hex();
-        for local in nodes.iter_mut().filter(|it| it.node.id == me) {
-            local.compiling_bytes = stage.and_then(|stage| {
-                self.work
-                    .compiling_module_len(stage.program.as_module()?.wasm)
-            });
-        }
-    }
-
-    /// Asks the nodes of running tasks whether those still wait for software or inputs.
+    /// Asks the nodes of running tasks whether those still wait for software, inputs or a compilation.
     async fn add_downloads(&self, job: JobId, spec: &JobSpec, reason: &mut TaskStateExplanation) {
         let mut stages = (0..).zip(&spec.stages);
         let stage = stages.find(|(_, it)| Some(&it.name) == reason.stage.as_ref());

@@ -15,6 +15,7 @@ mod error;
 pub(crate) mod explain;
 pub(crate) mod follow;
 pub(crate) mod job_data;
+mod job_providers;
 pub(crate) mod labels;
 mod module_features;
 mod modules;

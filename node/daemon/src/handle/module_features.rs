@@ -4,7 +4,9 @@ use std::fs::File;
 use std::io::Read as _;
 
 use swarm_executor::WasmEngine;
-use swarm_protocol::{COMPONENTS_PROTOCOL_VERSION, Hash, JobSpec, MemberLivenessState, Program};
+use swarm_protocol::{
+    COMPONENTS_PROTOCOL_VERSION, Hash, JobSpec, MemberLivenessState, Program, WORKING_DIRECTORY,
+};
 
 use crate::handle::NodeHandle;
 
@@ -20,18 +22,28 @@ impl NodeHandle {
         }));
         let options = &mut spec.options;
         options.has_components |= modules.iter().any(|it| self.is_component(*it));
-        // An older node would show another date, and its attempts would disagree with the others.
-        let is_supported = || {
-            self.members.borrow().iter().all(|it| {
-                it.state == MemberLivenessState::Left
-                    || it.record.protocol_version >= COMPONENTS_PROTOCOL_VERSION
-            })
-        };
-        if !modules.is_empty() && options.seed.is_none() && is_supported() {
+        modules
+            .iter()
+            .for_each(|it| self.fetcher.notify_stored(*it));
+        if modules.is_empty() {
+            return;
+        }
+        if !self.do_all_support(COMPONENTS_PROTOCOL_VERSION) {
+            // The job is as it was for those nodes, so that it can run on them.
+            for stage in spec.stages.iter_mut().filter(|it| !it.has_working_inputs()) {
+                stage.outputs.retain(|it| it.path != WORKING_DIRECTORY);
+            }
+        } else if options.seed.is_none() {
             options
                 .clock_start_unix_s
                 .get_or_insert(spec.submitted_unix_ms / 1000);
         }
+    }
+
+    fn do_all_support(&self, version: u16) -> bool {
+        self.members.borrow().iter().all(|it| {
+            it.state == MemberLivenessState::Left || it.record.protocol_version >= version
+        })
     }
 
     /// A published module that this node lacks counts as none, and an older node then rejects it.

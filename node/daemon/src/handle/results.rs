@@ -35,7 +35,7 @@ const FIRST_PAGE_JOBS: u32 = 16;
 impl NodeHandle {
     /// Returns a job's spec and status.
     pub async fn job(&self, job: JobId) -> Result<(JobSpec, JobStatus), UserRequestError> {
-        let (job, status) = self.commands.job(job).await?;
+        let (job, status) = self.find_job(job).await?;
         Ok((job.decode_trusted()?, status))
     }
 
@@ -190,7 +190,7 @@ impl NodeHandle {
 
     /// Returns whether this node is a replica of the job, and so is notified when it finishes. May
     /// be wrong during membership changes.
-    fn is_replica_of(&self, job: JobId) -> bool {
+    pub(super) fn is_replica_of(&self, job: JobId) -> bool {
         self.job_replicas(job).contains(&self.node())
     }
 

@@ -415,20 +415,6 @@ impl TaskRunner {
         self.0.slots.busy()
     }
 
-    /// The size in bytes of this module, if the node is currently compiling it.
-    pub(crate) fn compiling_module_len(&self, module: Hash) -> Option<u64> {
-        let StagePreparer {
-            compiled_modules,
-            blobs,
-            ..
-        } = &self.0.stages;
-        // A module that is not in the blob store yet is still being fetched, not compiled.
-        compiled_modules
-            .is_pending(|(awaited, ..)| *awaited == module)
-            .then(|| blobs.len(module).ok())
-            .flatten()
-    }
-
     /// The registry of task attempt metrics.
     pub(crate) fn metrics(&self) -> &Registry {
         &self.0.slots.metrics().registry

@@ -50,14 +50,6 @@ impl<K: PartialEq, V> OnceCache<K, V> {
             .lock()
             .retain(|entry| entry.key != *key || !entry.value.get().is_some_and(&is_stale));
     }
-
-    /// Whether a caller is waiting for the initialization of a key that matches the predicate.
-    pub(super) fn is_pending(&self, predicate: impl Fn(&K) -> bool) -> bool {
-        self.entries
-            .lock()
-            .iter()
-            .any(|entry| predicate(&entry.key) && !entry.value.initialized() && entry.is_in_use())
-    }
 }
 
 impl<K: PartialEq, T> OnceCache<K, Arc<T>> {

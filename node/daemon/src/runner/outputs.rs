@@ -23,7 +23,7 @@ use swarm_protocol::output_packs::{OUTPUT_FILES_MAX, OutputPack, pack_entries};
 use swarm_protocol::{
     AttemptStatus, BlobRef, DYNAMIC_TASKS_FILE, DeclaredOutput, Hash, INLINE_BYTES_MAX,
     INLINE_RESULT_FILE, InvalidRelativePathError, OUTPUTS_MAX, OutputDeclarationError, OutputFile,
-    OutputFileSpec, check_outputs, codec, format_size, select_portable,
+    OutputFileSpec, WORKING_DIRECTORY, check_outputs, codec, format_size, select_portable,
 };
 use swarm_store::{BlobError, BlobStore};
 
@@ -217,6 +217,9 @@ pub(super) fn collect(
                 for (path, listed) in listing.iter().filter(|(file, _)| is_match(file)).cloned() {
                     match listed {
                         ListedEntry::File { len } => files.push((path, len)),
+                        // Most of these were there before the task.
+                        ListedEntry::EmptyDirectory
+                            if Path::new(&path).starts_with(WORKING_DIRECTORY) => {}
                         ListedEntry::EmptyDirectory => empty_directories.push(path),
                         ListedEntry::Other => omitted.push(path),
                     }

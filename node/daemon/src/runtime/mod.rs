@@ -6,7 +6,8 @@
 //! ├─ blobs         shuts the node down if the blob store's disk fails
 //! ├─ network       shuts the node down if the libp2p task exits
 //! ├─ slots         stops everything when a slot cannot be restarted
-//! ├─ provider      announces the large blobs that this node stores
+//! ├─ provider      announces the large blobs and the modules that this node stores
+//! ├─ job-provider  announces the jobs of which this node is a replica
 //! ├─ driver        owns the core; after a restart, rebuilds it from the stored records
 //! ├─ collector     garbage-collects unreferenced blobs
 //! ├─ evictor       makes room for writes when the blob store is full
@@ -406,7 +407,7 @@ impl NodeComponents {
         let evictor = DiskSpaceEvictor::new(handle.collector.clone());
         let disk = subscribe_blob_failure(&handle.blobs);
         let work = handle.work.clone();
-        let owner = handle.clone();
+        let (owner, announcer) = (handle.clone(), handle.clone());
         let mut children = vec![
             SupervisedService::new("storage", RestartPolicy::Stop, move || {
                 watched.clone().wait_for_failure()
@@ -422,6 +423,9 @@ impl NodeComponents {
                 provider.clone().run()
             }),
             driver,
+            SupervisedService::new("job-provider", RestartPolicy::Restart, move || {
+                announcer.clone().announce_jobs()
+            }),
             SupervisedService::new("collector", RestartPolicy::Restart, move || {
                 collector.clone().run()
             }),

@@ -208,9 +208,6 @@ pub struct RunningTasksSummary {
     pub tasks: u32,
     /// Milliseconds since the tasks were granted, or since a task of the batch last finished.
     pub since_ms: u64,
-    /// The module's size in bytes, if the node is known to be still compiling it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub compiling_bytes: Option<u64>,
     /// Set if the node is known to lack something that the tasks need.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub download: Option<DownloadProgress>,
@@ -224,10 +221,12 @@ pub struct DownloadProgress {
     pub total_bytes: Option<u64>,
 }
 
-/// What a node fetches for its tasks.
+/// What a node fetches or prepares for its tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DownloadContent {
     Software,
     Inputs,
+    /// The module has arrived, and is being compiled.
+    CompiledModule,
 }

@@ -131,7 +131,6 @@ impl JobExplanationInputs<'_> {
                 node,
                 tasks: lease.tasks.tasks,
                 since_ms: lease.since_ms,
-                compiling_bytes: None,
                 download: None,
             };
             push(lease.tasks, TaskStateCause::Running { nodes: vec![on] });

@@ -14,6 +14,7 @@ mod seed;
 mod skipped;
 mod spec;
 mod task_name;
+mod working_directory;
 
 pub use self::action::{
     Action, ActionCacheKey, ActionStdin, AttemptContext, AttemptLimits, DeclaredOutput, InputFile,
@@ -53,3 +54,4 @@ pub use self::spec::{
     is_contained_path,
 };
 pub use self::task_name::{COMMAND_STAGE_NAME, format_task_name};
+pub use self::working_directory::{DIRECTORY_MARKER, WORKING_DIRECTORY};

@@ -21,7 +21,7 @@ use crate::{
 /// The protocol version of this build. Incremented when jobs or outcomes can use a feature that
 /// older versions would misinterpret, but not for messages and fields that they can safely skip.
 pub const PROTOCOL_VERSION: u16 = 4;
-/// The first version that runs components, and gives modules the date of their job.
+/// The first version that runs components, and gives modules a date and a working directory.
 pub const COMPONENTS_PROTOCOL_VERSION: u16 = 4;
 /// Maximum number of stages per job. Keeps a spec within one frame and dependency lists short.
 pub const STAGES_MAX: usize = 256;
@@ -554,7 +554,10 @@ impl JobSpec {
     pub fn required_protocol_version(&self) -> u16 {
         // Deliberately not `PROTOCOL_VERSION`: when that is incremented, jobs that use no new
         // feature must still run on older nodes (decision 0111).
-        if self.options.has_components || self.options.clock_start_unix_s.is_some() {
+        if self.options.has_components
+            || self.options.clock_start_unix_s.is_some()
+            || self.stages.iter().any(StageSpec::has_working_directory)
+        {
             return COMPONENTS_PROTOCOL_VERSION;
         }
         let has_inline_results = self.stages.iter().any(StageSpec::has_inline_results);

@@ -63,7 +63,6 @@ fn stage_item(stage: &StageSpec, counts: FinishedTaskCounts) -> JobStageSummary 
             .collect(),
         needs: stage.needs.clone(),
         intermediate: is_intermediate(stage),
-        compiling_bytes: None,
         items: match stage.elements {
             TaskArray::List(hash) | TaskArray::Json(hash) => Some(hash.to_hex()),
             _ => None,

@@ -94,7 +94,7 @@ impl Drop for TaskSlotThread {
 /// The state owned by a slot's thread.
 struct SlotThreadState {
     number: usize,
-    /// The slot's wasm host, reused across batches and leases of one job.
+    /// The slot's wasm host, reused across the batches and leases that may share it.
     wasm_host: Option<WasmHostHandle>,
     shared: Arc<SharedTaskSlotState>,
     abort: Arc<AbortSignal>,
@@ -173,7 +173,8 @@ impl SlotThreadState {
         loop {
             let backend = match request.stage.executable() {
                 StageExecutable::Module(module) => {
-                    let host = wasm_hosts.for_job(request.stage.job(), self.wasm_host.take())?;
+                    let host = wasm_hosts
+                        .for_tenant(module.tenant(&request.stage), self.wasm_host.take())?;
                     module.backend(&request.stage, self.wasm_host.insert(host))
                 }
                 StageExecutable::Process(process) => {

@@ -13,11 +13,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use swarm_executor::{
     Backend, COMPILE_CPU_TIME_MAX, CompileOutcome, InvalidWasmModuleError, ProcessStopGuard,
-    ScratchDir, WasmBackend, WasmCompileLimits, WasmCompileOptions, WasmHostHandle, WasmProgram,
-    relative_to_host_dir,
+    ScratchDir, WasmBackend, WasmCompileLimits, WasmCompileOptions, WasmHostHandle, WasmHostTenant,
+    WasmProgram, relative_to_host_dir,
 };
 use swarm_protocol::limits::MODULE_BYTES_MAX;
-use swarm_protocol::{AttemptLimits, Hash, StageSpec, WasmModuleProgram, format_size};
+use swarm_protocol::reasons::DownloadContent;
+use swarm_protocol::{
+    AttemptLimits, Hash, JobSpec, StageSpec, WasmModuleProgram, codec, format_size,
+};
 use tempfile::TempPath;
 
 use super::fetching::RequiredBlobs;
@@ -79,6 +82,19 @@ impl PreparedModule {
                 ..self.program.clone()
             },
         )))
+    }
+
+    /// Lets the jobs of one user share a wasm host for the same code, unless volunteers are involved.
+    pub(in crate::runner) fn tenant(&self, stage: &PreparedStage) -> WasmHostTenant {
+        let JobSpec {
+            submitter, options, ..
+        } = &*stage.spec;
+        let user = (submitter, &options.client, &options.namespace);
+        let key = || Hash::of(&codec::encode(&(user, self.code.cache_key)));
+        WasmHostTenant {
+            job: stage.job,
+            sharing_key: (!options.volunteers).then(key),
+        }
     }
 
     /// The memory limit of a task.
@@ -163,6 +179,9 @@ impl StagePreparer {
         let codegen = WasmCompileOptions::for_stage(module);
         let seconds = COMPILE_CPU_TIME_MAX.as_secs().max(stage.run_ms_max / 1000);
         let cell = self.compiled_modules.entry((module.wasm, codegen, seconds));
+        // Listed here, since the stages of other jobs may wait for the same compilation.
+        let required = RequiredBlobs::one(module.wasm);
+        let _listed = self.list_download(DownloadContent::CompiledModule, &required, None);
         let result = cell
             .get_or_try_init(|| self.find_or_compile(module.wasm, codegen, seconds, sources))
             .await?;
@@ -240,7 +259,8 @@ impl StagePreparer {
     ) -> Result<CompileOutcome, StagePrepareError> {
         let _memory_permit = self.resource_pool.reserve_memory(memory, None).await;
         let wasm_hosts = Arc::clone(&self.wasm_hosts);
-        let host = blocking(move || wasm_hosts.take()).await?;
+        let threads = self.capacity.slots;
+        let host = blocking(move || wasm_hosts.take_compiler(threads)).await?;
         let _stop_on_drop = ProcessStopGuard(Arc::clone(host.process()));
         let limits = WasmCompileLimits {
             memory_bytes: memory,

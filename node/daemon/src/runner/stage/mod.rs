@@ -24,6 +24,7 @@ mod render;
 mod results;
 mod staging;
 mod streamed_results;
+mod working_directory;
 mod workspace;
 
 use std::collections::{BTreeMap, BTreeSet};

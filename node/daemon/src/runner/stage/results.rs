@@ -20,7 +20,9 @@ use swarm_protocol::{
 use swarm_store::{BlobError, BlobStore, OutOfSpace, is_disk_full};
 
 use super::files::InvalidInputName;
-use super::{PreparedStage, StageExecutable, TaskFiles, expansion, report_disk_errors};
+use super::{
+    PreparedStage, StageExecutable, TaskFiles, expansion, report_disk_errors, working_directory,
+};
 use crate::blobs::ReadListError;
 use crate::runner::inputs::TaskInputSetupError;
 use crate::runner::outputs::{
@@ -236,6 +238,15 @@ impl PreparedStage {
                 .iter_mut()
                 .for_each(|output| output.required = false);
         }
+        let mut notes = match files
+            .out_dir
+            .as_ref()
+            .filter(|_| is_finished && spec.has_working_directory())
+        {
+            Some(dir) => working_directory::finish(dir.path(), &files.added_inputs)
+                .map_err(SpawnError::FileTransfer)?,
+            None => String::new(),
+        };
         let mut collection = match files.out_dir.filter(|_| is_finished) {
             Some(dir) => {
                 let limits = CollectionLimits {
@@ -279,7 +290,7 @@ impl PreparedStage {
         };
         let skipped = collected.skipped();
         let outputs_omitted = u32::try_from(skipped.len()).unwrap_or(u32::MAX);
-        let notes = skipped_files_note(skipped);
+        notes += &skipped_files_note(skipped);
         let mut inline_result = collected.inline_result;
         match &mut status {
             _ if result.discarded_files.is_empty() => {}

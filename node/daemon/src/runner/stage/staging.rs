@@ -11,10 +11,12 @@ use swarm_executor::{
     ScratchDir, TASK_INPUTS_MOUNT, TaskDirectories, TaskInvocation, TaskStdin, link_temporarily,
     relative_to_host_dir,
 };
-use swarm_protocol::{Action, ActionStdin, DeclaredOutput, Hash, InputStagingMode, Program};
+use swarm_protocol::{
+    Action, ActionStdin, DeclaredOutput, Hash, InputStagingMode, Program, WORKING_DIRECTORY,
+};
 use tempfile::TempPath;
 
-use super::{PreparedStage, SpawnError, StageExecutable};
+use super::{PreparedStage, SpawnError, StageExecutable, working_directory};
 use crate::runner::caller_socket::{CallerSocket, ReadAccessLogFn};
 use crate::runner::inputs::{self, INPUTS_MOUNT, InputDir, StageInputFiles};
 use crate::runner::outputs;
@@ -73,24 +75,21 @@ impl PreparedStage {
                 .dir_for_task(&inputs, &self.blobs, directories.readable_dir)?,
         };
         let (stdin, stdin_file) = self.stage_stdin(stdin, &in_dir, directories)?;
-        let out_dir = (!outputs.is_empty())
+        let has_working_directory = self.spec().has_working_directory();
+        let out_dir = (has_working_directory || !outputs.is_empty())
             .then(|| ScratchDir::new("out-", directories.dir))
             .transpose()
             .map_err(SpawnError::FileTransfer)?;
         // Check the declarations first: a stage has few of them, but may have very many input
         // files.
-        let has_workdir_inputs = self
-            .spec()
-            .inputs
-            .iter()
-            .any(|input| input.workdir != InputStagingMode::Absent);
-        let added_inputs = match (in_dir.path(), &out_dir) {
+        let has_workdir_inputs = self.spec().has_working_inputs();
+        let mut added_inputs = match (in_dir.path(), &out_dir) {
             (Some(from), Some(to)) if has_workdir_inputs => {
                 inputs::add_to_working_dir(&inputs, from, to.path())?
             }
             _ => BTreeMap::new(),
         };
-        let task = TaskInvocation {
+        let mut task = TaskInvocation {
             args,
             env,
             stdin,
@@ -101,11 +100,26 @@ impl PreparedStage {
                 .as_ref()
                 .and_then(|dir| dir.path().file_name())
                 .map(PathBuf::from),
+            working_dir: None,
             seed: context.seed,
             clock_start_unix_s: context.clock_start_unix_s,
             workspace_task,
             checkpoints: None,
         };
+        if let Some(dir) = out_dir.as_ref().filter(|_| has_working_directory) {
+            working_directory::prepare(dir.path(), &mut added_inputs)
+                .map_err(SpawnError::FileTransfer)?;
+            task.working_dir = task.out_dir.as_ref().map(|it| it.join(WORKING_DIRECTORY));
+            // `/in` and `/out` would hide the user's directories of those names.
+            let mut declared = self.spec().inputs.iter();
+            task.in_dir
+                .take_if(|_| declared.all(|it| it.workdir != InputStagingMode::Absent));
+            task.out_dir.take_if(|_| {
+                outputs
+                    .iter()
+                    .all(|it| it.path.as_str() == WORKING_DIRECTORY)
+            });
+        }
         let mut files = TaskFiles {
             in_dir,
             _stdin: stdin_file,

@@ -821,18 +821,11 @@ async fn compilation_is_killed_when_its_last_lease_stops() {
     // One wasm host belongs to a slot, and one is the spare.
     node.wait_until(|work| running(work) == 2).await;
     let stage = node.slow_to_compile();
-    let module = stage.program.as_module().unwrap().wasm;
     let batch = node.batch(vec![stage]);
     node.work.run(batch.clone());
     node.wait_until(|work| running(work) == 3).await;
-    assert_eq!(
-        node.work.compiling_module_len(module),
-        node.blobs.len(module).ok()
-    );
     node.work.stop(batch.lease, &[tasks(0, 1)]);
     node.wait_until(|work| running(work) == 2).await;
-    node.wait_until(|work| work.compiling_module_len(module).is_none())
-        .await;
 }
 
 #[tokio::test]
@@ -914,19 +907,28 @@ async fn task_files_are_removed_from_scratch() {
     }
 }
 
-/// Code that escaped the WebAssembly sandbox could otherwise wait in the host process for another
-/// job's inputs.
+/// Code that escaped the WebAssembly sandbox could otherwise wait in the host process for the inputs
+/// of another module.
 #[tokio::test]
-async fn wasm_host_is_not_reused_across_jobs() {
-    let mut node = TestNode::start();
-    for _ in 0..=SLOTS {
-        node.run(node.stage("returns")).await;
-        let stages = node
-            .input_dir_entries()
-            .into_iter()
-            .filter(|path| path.is_dir())
-            .map(|worker| entry_names(&worker).len());
-        assert_eq!(stages.max(), Some(1));
+async fn wasm_host_is_reused_only_for_the_same_module_without_a_trap() {
+    for (guests, is_reused) in [
+        (vec!["returns"; SLOTS + 1], true),
+        (vec!["traps"; SLOTS + 1], false),
+        (vec!["returns", "echo", "exits_7", "prints_args"], false),
+    ] {
+        let mut node = TestNode::start();
+        let mut stages_per_host = 0;
+        for guest in &guests {
+            node.run(node.stage(guest)).await;
+            let hosts = node
+                .input_dir_entries()
+                .into_iter()
+                .filter(|path| path.is_dir());
+            stages_per_host = hosts
+                .map(|it| entry_names(&it).len())
+                .fold(stages_per_host, usize::max);
+        }
+        assert_eq!(stages_per_host > 1, is_reused, "{guests:?}");
     }
 }
 
