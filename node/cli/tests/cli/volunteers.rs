@@ -3,6 +3,11 @@
 use std::fs;
 
 use serde_json::Value;
+use wasi_preview1_component_adapter_provider::{
+    WASI_SNAPSHOT_PREVIEW1_ADAPTER_NAME as ADAPTER_NAME,
+    WASI_SNAPSHOT_PREVIEW1_COMMAND_ADAPTER as ADAPTER,
+};
+use wit_component::ComponentEncoder;
 
 use crate::admission::{alive_count, invite, start, wait_for_line};
 use crate::support::{CommandOutput, DEADLINE, TestDir, TestNode, eventually, machine_has_sandbox};
@@ -108,6 +113,34 @@ fn no_input_or_variable_reaches_a_volunteer_unless_the_job_opts_in() {
     assert!(
         pair.volunteer_stores("a private letter") && pair.volunteer_stores("a private password")
     );
+}
+
+#[test]
+fn a_volunteer_runs_a_component_from_a_file_a_job_file_and_a_published_name() {
+    let pair = OwnerAndVolunteerFixture::start("0", &[]);
+    let owner = &pair.owner;
+    let component = ComponentEncoder::default()
+        .realloc_via_memory_grow(true)
+        .module(&fs::read(owner.path("hello.wasm")).unwrap())
+        .and_then(|it| it.adapter(ADAPTER_NAME, ADAPTER)?.encode());
+    fs::write(owner.path("component.wasm"), component.unwrap()).unwrap();
+    owner.write(
+        "module.toml",
+        "name = \"greet\"\nnamespace = \"sh.example\"\nversion = \"1.0.0\"\nbinary = \"component.wasm\"\n",
+    );
+    owner.succeed(&["module", "publish"]);
+    owner.write(
+        "job.toml",
+        "name = \"greet\"\nvolunteers = true\n[task.say]\nwasm = \"component.wasm\"\n",
+    );
+    for args in [
+        &["module", "run", "--volunteers", "component.wasm"][..],
+        &["module", "run", "--volunteers", "sh.example.greet@1"],
+        &["submit", "--follow", "job.toml"],
+    ] {
+        let run = owner.succeed(args);
+        assert!(run.stdout.ends_with("hello\n"), "{run:?}");
+    }
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub(super) struct DhtQueries {
 type Kademlia = kad::Behaviour<DhtProviderRecordStore>;
 
 impl DhtQueries {
-    /// Announces in the DHT that this node has a blob.
+    /// Announces in the DHT that this node has a blob or a job.
     pub(super) fn provide(&mut self, kad: &mut Kademlia, hash: Hash, done: oneshot::Sender<()>) {
         if self.is_full() {
             return;

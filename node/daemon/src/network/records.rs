@@ -1,4 +1,4 @@
-//! The local record store of the Kademlia DHT, which tracks which nodes have which blobs.
+//! The local record store of the Kademlia DHT, which tracks which nodes have which blobs and jobs.
 //!
 //! Invariants:
 //! - The store is bounded and in memory. It never blocks on disk, because libp2p calls it inside

@@ -207,23 +207,7 @@ async fn regular_file_as_data_directory_is_rejected() {
 #[tokio::test]
 async fn two_nodes_share_a_job_and_both_serve_its_results() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let first = start(dirs[0].path()).await;
-    let bootstrap = with_deadline(first.handle().listening()).await;
-    let second = NodeRuntime::start(NodeRuntimeOptions {
-        bootstrap,
-        ..options(dirs[1].path())
-    })
-    .await
-    .unwrap();
-    with_deadline(
-        first
-            .handle()
-            .members
-            .clone()
-            .wait_for(|members| members.len() == 2),
-    )
-    .await
-    .unwrap();
+    let [first, second] = start_pair(&dirs, 2).await;
     let job = submit(first.handle(), 300).await;
     for node in [&first, &second] {
         assert_eq!(wait_for_job(node.handle(), job).await, JobState::Done);
@@ -238,6 +222,33 @@ async fn two_nodes_share_a_job_and_both_serve_its_results() {
     }
     second.shutdown().await;
     first.shutdown().await;
+}
+
+#[tokio::test]
+async fn waiting_job_and_its_module_are_found_through_the_dht() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let nodes = start_pair(&dirs, 0).await;
+    let [first, second] = nodes.each_ref().map(NodeRuntime::handle);
+    let (module, list) = put_guest(first).await;
+    let submitted =
+        with_deadline(first.submit_spec(spec(module, list, 1), Default::default())).await;
+    let job = submitted.unwrap().job;
+
+    let is_found = async || {
+        let holders = second.network.providers(module).await;
+        let found = second.job_from_providers(job).await;
+        holders == [first.node()] && found.is_ok_and(|(signed, _)| signed.id() == job)
+    };
+    with_deadline(async {
+        while !is_found().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    assert_eq!(second.network.providers(list).await, []);
+    for node in nodes {
+        node.shutdown().await;
+    }
 }
 
 #[tokio::test]
@@ -275,6 +286,26 @@ fn options(dir: &Path) -> NodeRuntimeOptions {
 
 async fn start(dir: &Path) -> NodeRuntime {
     NodeRuntime::start(options(dir)).await.unwrap()
+}
+
+/// Starts two nodes, and waits until the first knows the second.
+async fn start_pair(dirs: &[tempfile::TempDir; 2], slots: u32) -> [NodeRuntime; 2] {
+    let founding = NodeRuntimeOptions {
+        slots,
+        ..options(dirs[0].path())
+    };
+    let first = NodeRuntime::start(founding).await.unwrap();
+    let joining = NodeRuntimeOptions {
+        slots,
+        bootstrap: with_deadline(first.handle().listening()).await,
+        ..options(dirs[1].path())
+    };
+    let second = NodeRuntime::start(joining).await.unwrap();
+    let mut members = first.handle().members.clone();
+    with_deadline(members.wait_for(|members| members.len() == 2))
+        .await
+        .unwrap();
+    [first, second]
 }
 
 /// Starts a node whose driver panics when the returned `Notify` is triggered.
