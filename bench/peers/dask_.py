@@ -45,11 +45,11 @@ class Dask:
             )
         )
 
-    def latency(self, count):
+    def latency(self, count, pause):
         def run_one():
             self.client.submit(do_nothing, 0, pure=False).result()
 
-        return measure.sample_sequentially(lambda: measure.timed(run_one), count)
+        return measure.sample_sequentially(lambda: measure.timed(run_one), count, pause)
 
     def busy(self, ms, count):
         ideal = ms / 1000 * count / measure.SLOTS

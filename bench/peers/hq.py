@@ -92,9 +92,9 @@ class HyperQueue:
     def noop(self, count):
         return self.run(self.job([self.noop_program], count))
 
-    def latency(self, count):
+    def latency(self, count, pause):
         return measure.sample_sequentially(
-            lambda: self.run(self.job([self.noop_program], 1)), count
+            lambda: self.run(self.job([self.noop_program], 1)), count, pause
         )
 
     def busy(self, ms, count):

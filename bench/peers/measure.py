@@ -4,8 +4,8 @@ A driver is a class with `start`, `stop`, `version` and these measurements:
 
     noop(count)
         Seconds from submitting `count` no-op tasks until all are seen to be done.
-    latency(count)
-        The round-trip seconds of each of `count` tasks, each on an idle system.
+    latency(count, pause)
+        The round-trip seconds of each of `count` tasks, each after `pause` seconds.
     busy(ms, count)
         Ideal time divided by actual time for `count` CPU-bound tasks on two slots.
     failover(signal_name, limit)
@@ -60,11 +60,11 @@ def timed(work):
     return time.perf_counter() - started
 
 
-def sample_sequentially(run, count):
-    """Return the results of `count` calls, each on an idle system, after a warm-up."""
+def sample_sequentially(run, count, pause):
+    """Return the results of `count` calls, each after a pause, and a warm-up."""
     results = []
     for _ in range(WARMUP_TASKS + count):
-        time.sleep(IDLE_SECONDS)
+        time.sleep(pause)
         results.append(run())
     return results[WARMUP_TASKS:]
 

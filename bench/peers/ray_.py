@@ -47,9 +47,9 @@ class Ray:
             lambda: self.ray.get([self.noop_task.remote() for _ in range(count)])
         )
 
-    def latency(self, count):
+    def latency(self, count, pause):
         return measure.sample_sequentially(
-            lambda: measure.timed(lambda: self.ray.get(self.noop_task.remote())), count
+            lambda: measure.timed(lambda: self.ray.get(self.noop_task.remote())), count, pause
         )
 
     def busy(self, ms, count):

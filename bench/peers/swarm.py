@@ -75,11 +75,11 @@ class Swarm:
     def noop(self, count):
         return self.run(self.write_job_file("noop", count))
 
-    def latency(self, count):
+    def latency(self, count, pause):
         file = self.write_job_file("noop", 1)
-        return measure.sample_sequentially(lambda: self.run(file), count)
+        return measure.sample_sequentially(lambda: self.run(file), count, pause)
 
-    def latency_cli(self, count):
+    def latency_cli(self, count, pause):
         command = [
             self.program,
             "--node",
@@ -99,7 +99,7 @@ class Swarm:
                 stderr=subprocess.DEVNULL,
             )
 
-        return measure.sample_sequentially(lambda: measure.timed(run), count)
+        return measure.sample_sequentially(lambda: measure.timed(run), count, pause)
 
     def busy(self, ms, count):
         """Measure efficiency. The ideal time is calibrated before and after the job."""
