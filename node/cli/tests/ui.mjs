@@ -17,6 +17,7 @@ import { createRequire } from 'node:module';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
 import { fileURLToPath } from 'node:url';
+import { gunzipSync } from 'node:zlib';
 
 const LIBRARIES = ['playwright-core@1.66.1', 'axe-core@4.14.1'];
 const NAMES = ['attic-pi', 'lab-2', 'laptop', 'tiny'];
@@ -69,6 +70,11 @@ async function quickTest() {
   await checkJobShowsItsTasks(page);
   await checkJobsAreRemoved(page);
   await checkStreamedRunIsOneJob(page);
+  await checkOutputsAreDownloaded(page);
+  await checkLaterGenerationIsShown(page);
+  await checkRetriedRunIsDelivered(page);
+  await checkWaitingJobIsFound(page);
+  await checkFormAgreesWithJobFile(page);
   await checkLimitedNodeIsExplained(page);
   assert.deepEqual([crossOriginRequests, pageErrors], [[], []], 'no request leaves the origin, and no script fails');
   await checkTokenIsNotLeaked(page);
@@ -87,17 +93,143 @@ async function checkStreamedRunIsOneJob(page) {
   await once(client, 'exit');
 
   await page.evaluate(() => { location.hash = '#/jobs'; });
-  await page.getByRole('link', { name: /^streamed/ }).click({ timeout: STEP_TIMEOUT_MS });
-  await page.getByText('1 of 2 tasks done, 1 failed').waitFor({ timeout: STEP_TIMEOUT_MS });
-  await page.getByRole('link', { name: '2–2 (1 failed)' }).click();
-  await page.locator('a.task', { hasText: '(b)' }).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('link', { name: /^streamed/ }).click();
+  await page.getByText('1 of 2 tasks done, 1 failed').waitFor();
+  await page.locator('a.task', { hasText: '(b)' }).waitFor();
+  await page.getByRole('link', { name: '1–1' }).click();
+  await page.locator('a.task', { hasText: '(a)' }).waitFor();
   report('a streamed run is listed once, and shows the tasks of all its parts');
+}
+
+async function checkOutputsAreDownloaded(page) {
+  await openNewJob(page, 'packed-up', { command: ['sh', '-c', 'seq 100000 | gzip; echo $0 > item.txt', '{{ item }}'], each: { items: ['a', '{{ x }}'] } });
+  const panel = page.getByRole('region', { name: 'Selected task' });
+  await panel.getByText('binary data').waitFor();
+  const output = await download(page, panel.getByRole('heading', { name: 'Standard output' }).getByRole('button'));
+  assert.match(gunzipSync(output).toString(), /^1\n[^]*\n100000\n$/);
+  assert.deepEqual(await download(page, page.getByRole('button', { name: 'Download output' })), Buffer.concat([output, output]));
+  assert.equal(await downloadFiles(page), 'a\n{{ x }}\n');
+
+  run(0, 'rm', '@last');
+  await page.getByRole('heading', { name: 'Job not found' }).waitFor();
+  report('binary output and all files are downloaded, and a removed job is not shown any more');
+}
+
+async function checkLaterGenerationIsShown(page) {
+  const script = 'test $0 = rotten && { echo bad fruit >&2; exit 1; }; echo $0 > fruit; test $0 = root && printf "rotten\\nripe\\n" > tasks.jsonl; true';
+  await openNewJob(page, 'tree', { command: ['sh', '-c', script, '{{ item }}'], each: { items: ['root'] }, dynamic: true }, { max_failures: 1 });
+  await page.getByRole('heading', { name: /^tree.*failed$/ }).waitFor();
+  await page.getByRole('region', { name: 'Selected task' }).getByText('bad fruit').waitFor();
+  assert.equal(await downloadFiles(page), 'root\nripe\n');
+  await page.getByRole('link', { name: 'Overview' }).click();
+  await page.locator('.failure').getByText('bad fruit').waitFor();
+  report('a job with dynamic tasks shows the failure of a later generation');
+}
+
+async function checkRetriedRunIsDelivered(page) {
+  const cwd = join(work, 'retried');
+  mkdirSync(cwd);
+  const options = { cwd, env: { ...process.env, XDG_STATE_HOME: join(work, 'state') } };
+  const command = (...args) => execFileSync(swarm, ['--node', join(work, '0'), ...args], options);
+  command('run', '--name', 'retried', 'echo {} > out', ':::', 'again');
+  rmSync(join(cwd, 'out'));
+  const original = list(0, 'ls')[0];
+  await goTo(page, `jobs/${original.job}`);
+  page.once('dialog', (dialog) => dialog.accept());
+  await page.getByRole('button', { name: 'Run again' }).click();
+  await page.waitForURL((url) => !url.hash.includes(original.job));
+  await page.getByRole('heading', { name: /^retried.*done$/ }).waitFor();
+  const advice = await page.locator('code', { hasText: 'swarm attach' }).innerText();
+  assert.equal(await page.getByText('Job file').count(), 0);
+  command(...advice.split(' ').slice(1));
+  assert.equal(readFileSync(join(cwd, 'out'), 'utf8'), 'again\n');
+  report('the page of a retried run has the command that delivers its files');
+}
+
+/** Searches for a job and for one of its many items, on a phone. */
+async function checkWaitingJobIsFound(page) {
+  const items = Array.from({ length: 50_000 }, (_, index) => (index === 41_234 ? 'The Pin' : `straw ${index}`));
+  writeFileSync(join(work, 'hay.txt'), items.join('\n'));
+  await openNewJob(page, 'needle', { command: ['true'], each: { lines: 'hay.txt' }, where: { require: ['label.zone = nowhere'] } });
+  await page.setViewportSize({ width: 360, height: 640 });
+  await goTo(page, 'jobs?state=waiting&name=NEEDLE');
+  const link = page.getByRole('row', { name: /^needle.*waiting/ }).getByRole('link');
+  await link.waitFor();
+  for (const tab of await page.getByRole('navigation', { name: 'Pages' }).getByRole('link').all()) {
+    const { x, width } = await tab.boundingBox();
+    assert(x + width <= 360, `${await tab.innerText()} is off the screen`);
+  }
+  const [tab] = await Promise.all([page.context().waitForEvent('page'), link.click({ modifiers: ['Control'] })]);
+  await tab.getByRole('heading', { name: /^needle/ }).waitFor();
+  await tab.close();
+
+  await link.click();
+  await page.getByLabel('Find an item').fill('pin');
+  await page.getByRole('link', { name: 'main[41234] (The Pin)' }).click();
+  const heading = page.getByRole('heading', { name: /^main\[41234\].*waiting/ });
+  const { y } = await heading.boundingBox();
+  assert(y > 0 && y < 640, 'the task is on the screen');
+
+  await page.setViewportSize({ width: 1400, height: 900 });
+  await page.route('**/v1/runs?job=*', (route) => route.abort());
+  await page.getByText('This page was last updated').waitFor();
+  await page.unroute('**/v1/runs?job=*');
+  await page.getByRole('button', { name: 'Cancel' }).click();
+  await page.getByRole('button', { name: 'Run the remaining tasks' }).waitFor();
+  await page.getByText('No task ran to its end.').waitFor();
+  report('a waiting job and one of 50,000 items are found, and stale data is marked');
+}
+
+async function checkFormAgreesWithJobFile(page) {
+  const text = page.getByLabel('Job file');
+  const command = page.getByLabel('Shell command');
+  const add = async (name, content) => {
+    await page.locator('.drop').getByLabel('Files').setInputFiles({ name, mimeType: 'text/plain', buffer: Buffer.from(content) });
+    await page.locator('.files').getByText(name).waitFor();
+  };
+  await goTo(page, 'submit');
+  await command.fill(`throw.wasm 1000 'two words'`);
+  assert.match(await text.inputValue(), /wasm = "throw.wasm"\nargs = \["1000", "two words"\]/);
+  await command.fill('');
+  assert.doesNotMatch(await text.inputValue(), /throw/);
+  await command.fill('cat config.toml');
+  await add('config.toml', 'colour = "blue"\n');
+  assert.match(await text.inputValue(), /cat config.toml[^]*inputs."config.toml"/);
+
+  const edited = `${await text.inputValue()}where.require = ["label.zone = nowhere"]\n`;
+  await text.fill(edited);
+  await add('notes.txt', 'hello\n');
+  assert.deepEqual([await text.inputValue(), await command.isDisabled()], [edited, true]);
+  await page.locator('.bad[role=status]', { hasText: 'no node can run it' }).waitFor();
+  await page.getByRole('button', { name: 'Replace it with the form' }).click();
+  assert.match(await text.inputValue(), /inputs."notes.txt"/);
+  report('the form and the job file never disagree silently');
+}
+
+/** Submits a job with one stage, and opens its page. */
+async function openNewJob(page, name, task, options = {}) {
+  writeFileSync(join(work, 'new.json'), JSON.stringify({ name, ...options, task: { main: task } }));
+  await goTo(page, `jobs/${JSON.parse(run(0, 'submit', '-o', 'json', join(work, 'new.json'))).job}`);
+}
+
+function goTo(page, path) {
+  return page.evaluate((hash) => { location.hash = hash; }, `#/${path}`);
+}
+
+async function download(page, button) {
+  const [file] = await Promise.all([page.waitForEvent('download'), button.click()]);
+  return readFileSync(await file.path());
+}
+
+/** Returns the contents of all output files of the open job, one after the other. */
+async function downloadFiles(page) {
+  return execFileSync('tar', ['-xO'], { input: await download(page, page.getByRole('button', { name: 'Download files' })), encoding: 'utf8' });
 }
 
 /** Binds the node's port from another process while the page is still open. */
 async function checkTokenIsNotLeaked(page) {
   // A request whose proof preceded the kill may still be on its way until the page notices.
-  const isNoticed = page.waitForEvent('requestfailed', { predicate: (request) => request.url().includes('/proof/'), timeout: STEP_TIMEOUT_MS });
+  const isNoticed = page.waitForEvent('requestfailed', { predicate: (request) => request.url().includes('/proof/') });
   first.kill('SIGKILL');
   await Promise.all([once(first, 'exit'), isNoticed]);
   const receivedTokens = [];
@@ -105,7 +237,7 @@ async function checkTokenIsNotLeaked(page) {
     receivedTokens.push(request.headers.authorization);
     response.end('{}');
   }).listen(new URL(page.url()).port, '127.0.0.1');
-  await page.getByText('another process has taken the node’s port').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText('another process has taken the node’s port').waitFor();
   impostor.close();
   assert.deepEqual(receivedTokens.filter(Boolean), [], 'no token is sent to another process');
   report('the page does not send its token to a process that takes the node’s port');
@@ -113,13 +245,13 @@ async function checkTokenIsNotLeaked(page) {
 
 async function checkMachineIsListed(page) {
   const cells = /^attic-pi .*alive 0 of 2 \d+ % [\d.]+ [MG]B of [\d.]+ [MGT]B 100 % idle: no job is waiting$/;
-  await page.getByRole('region', { name: 'Machines' }).getByRole('row', { name: cells }).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('region', { name: 'Machines' }).getByRole('row', { name: cells }).waitFor();
   report('the first page shows a machine with its slots, CPU, memory and speed, and why it is idle');
 }
 
 /** Navigates from the overview to the output of a failed task. */
 async function openFailedTaskOutput(page) {
-  await page.locator('.failure').getByRole('link', { name: 'lost-page', exact: true }).click({ timeout: STEP_TIMEOUT_MS });
+  await page.locator('.failure').getByRole('link', { name: 'lost-page', exact: true }).click();
   await page.getByRole('region', { name: 'Selected task' }).getByText('/in/nothing: No such file').waitFor();
   report('the output of a failed task is one click away');
 }
@@ -132,7 +264,7 @@ async function checkJobsAreRemoved(page) {
   await checkAccessibility(page, 'storage');
   await page.setViewportSize({ width: 1400, height: 900 });
   const row = page.getByRole('row', { name: /large-.* 5\.\d MB/ });
-  await row.waitFor({ timeout: STEP_TIMEOUT_MS });
+  await row.waitFor();
   const names = () => list(0, 'ls').map((job) => job.name);
   const answer = async (button, question, reply) => {
     const asked = page.waitForEvent('dialog').then(async (dialog) => {
@@ -147,7 +279,7 @@ async function checkJobsAreRemoved(page) {
   await answer(prune, /^Delete 2 jobs/, 'dismiss');
   assert.deepEqual(names(), ['large', 'lost-page']);
   await answer(remove, /^Delete large-/, 'accept');
-  await row.waitFor({ state: 'detached', timeout: STEP_TIMEOUT_MS });
+  await row.waitFor({ state: 'detached' });
   assert.deepEqual(names(), ['lost-page']);
   await answer(prune, /^Delete 1 job/, 'accept');
   await waitUntil('the failed job is pruned', () => names().length === 0);
@@ -159,7 +291,7 @@ async function checkFormSubmitsJob(page) {
   writeFileSync(join(work, 'two words.txt'), 'form form');
   await page.evaluate(() => { location.hash = '#/files'; });
   await page.getByLabel('Upload files').setInputFiles([join(work, 'wordcount/count.wasm'), join(work, 'two words.txt')]);
-  await page.getByRole('cell', { name: 'two words.txt' }).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('cell', { name: 'two words.txt' }).waitFor();
 
   await checkAccessibility(page, 'submit');
   await page.getByLabel('Job name').fill('from-form');
@@ -168,9 +300,9 @@ async function checkFormSubmitsJob(page) {
   await page.getByLabel('Output files').fill('counts.txt');
   await page.getByLabel('Memory per task').fill('64MiB');
   for (const name of ['count.wasm', 'two words.txt']) await page.getByRole('checkbox', { name }).check();
-  await page.getByText('from-form is valid: 1 task').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText('from-form is valid: 1 task').waitFor();
   await page.getByRole('button', { name: 'Submit' }).click();
-  await page.waitForURL(/#\/jobs\/\w+/, { timeout: STEP_TIMEOUT_MS });
+  await page.waitForURL(/#\/jobs\/\w+/);
   run(0, 'wait', '@last');
   assert.match(run(0, 'get', '@last', '-'), /2\s+form|form\s+2/);
   await page.evaluate(() => { location.hash = '#/'; });
@@ -189,11 +321,11 @@ async function checkFormWorksFromAnotherAddress() {
   await page.getByLabel('Output files').fill('sorted.txt');
   await page.locator('.drop').getByLabel('Files').setInputFiles(join(work, 'names.txt'));
   await page.getByText('names.txt', { exact: true }).waitFor();
-  await page.getByText('sorted is valid: 1 task').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText('sorted is valid: 1 task').waitFor();
   await page.getByRole('button', { name: 'Submit' }).click();
-  await page.waitForURL(/#\/jobs\/\w+/, { timeout: STEP_TIMEOUT_MS });
-  await page.getByRole('button', { name: 'Preview' }).click({ timeout: STEP_TIMEOUT_MS });
-  await page.getByText('anna\ncleo').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.waitForURL(/#\/jobs\/\w+/);
+  await page.getByRole('button', { name: 'Preview' }).click();
+  await page.getByText('anna\ncleo').waitFor();
   const shown = page.waitForEvent('dialog').then(async (dialog) => {
     await dialog.dismiss();
     return dialog.defaultValue();
@@ -217,11 +349,11 @@ async function checkJobShowsItsTasks(page) {
   await page.route(timelineUrl, (route) => route.continue({ url: route.request().url().replace(/step_ms=\d+/, 'step_ms=600000') }));
   run(0, 'submit', join(work, 'photos.json'));
   await page.evaluate((job) => { location.hash = `#/jobs/${job}`; }, list(0, 'ls')[0].job);
-  await page.getByText(/3 of 5 tasks done, 1 failed; about .* left/).waitFor({ timeout: STEP_TIMEOUT_MS });
-  await page.getByText(/Slowest: resize\[4\] \(huge.png\)/).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText(/3 of 5 tasks done, 1 failed; about .* left/).waitFor();
+  await page.getByText(/Slowest: resize\[4\] \(huge.png\)/).waitFor();
   await page.getByRole('img', { name: /^Task timeline/ }).waitFor();
-  await page.locator('a.task:first-child', { hasText: 'resize[3] (rotten.png)' }).click({ timeout: STEP_TIMEOUT_MS });
-  await page.getByRole('region', { name: 'Selected task' }).getByText('broken header').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.locator('a.task:first-child', { hasText: 'resize[3] (rotten.png)' }).click();
+  await page.getByRole('region', { name: 'Selected task' }).getByText('broken header').waitFor();
   await page.evaluate(() => { location.hash = '#/'; });
   run(0, 'rm', '--force', '@last');
   await page.unroute(timelineUrl);
@@ -245,11 +377,11 @@ async function checkFormRunsPackedProgram(page) {
   await page.getByLabel('Shell command').fill('greet "$1"');
   await page.getByLabel('Items').fill('anna');
   await page.getByLabel('Container image').fill('alpine');
-  await page.getByRole('status').getByText('`environment` must be a table').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('status').getByText('environment must be a table').waitFor();
   await page.getByLabel('Container image').fill(packed);
-  await page.getByText('packed is valid: 1 task').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText('packed is valid: 1 task').waitFor();
   await page.getByRole('button', { name: 'Submit' }).click();
-  await page.waitForURL(/#\/jobs\/\w+/, { timeout: STEP_TIMEOUT_MS });
+  await page.waitForURL(/#\/jobs\/\w+/);
   run(0, 'wait', '@last');
   assert.equal(run(0, 'logs', '@last'), 'hello anna\n');
   await page.evaluate(() => { location.hash = '#/'; });
@@ -264,9 +396,9 @@ async function checkClosedViewDoesNotDraw(page) {
   const delayed = await request;
   const closedView = await page.locator('main').elementHandle();
   await page.evaluate(() => { location.hash = '#/submit'; });
-  await page.getByLabel('Job name').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByLabel('Job name').waitFor();
   await delayed.continue();
-  await page.waitForFunction((view) => view.querySelector('[aria-label=Age]'), closedView, { timeout: STEP_TIMEOUT_MS });
+  await page.waitForFunction((view) => view.querySelector('[aria-label=Age]'), closedView);
   assert.ok(await page.getByLabel('Job name').isVisible(), 'the form is still shown');
   await page.evaluate(() => { location.hash = '#/'; });
   report('a closed page does not draw over the next one');
@@ -280,9 +412,9 @@ async function checkLimitedNodeIsExplained(page) {
   const { command_limitation: limitation } = member();
   await page.getByRole('link', { name: 'Overview' }).click();
   const row = page.getByRole('row', { name: /^lab-2 .* [MGT]B .* runs no commands: / });
-  await row.getByRole('link', { name: NAMES[1] }).click({ timeout: STEP_TIMEOUT_MS });
-  await page.getByText(limitation.reason).waitFor({ timeout: STEP_TIMEOUT_MS });
-  await page.getByText(limitation.remedy).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await row.getByRole('link', { name: NAMES[1] }).click();
+  await page.getByText(limitation.reason).waitFor();
+  await page.getByText(limitation.remedy).waitFor();
   report('a node that runs no commands is shown with the reason and the remedy');
 }
 
@@ -292,7 +424,7 @@ async function checkNodeIsPaused(page) {
   const pauseOf = () => member().pause;
   await page.evaluate((id) => { location.hash = `#/nodes/${id}`; }, member().id);
   await page.getByRole('button', { name: 'Pause' }).click();
-  await page.getByText('by a user').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText('by a user').waitFor();
   assert.equal(pauseOf().reason, 'user');
   await page.getByRole('button', { name: 'Resume' }).click();
   await waitUntil('the node is resumed', () => pauseOf() === undefined);
@@ -308,9 +440,9 @@ async function checkExcludedNodeIsNamed(page) {
   writeFileSync(file, readFileSync(file, 'utf8').replace('"fractal"', '"wide"').replace('[task.tile]', '[task.tile]\nresources.slots = 2'));
   run(0, 'submit', file);
   await page.getByRole('link', { name: 'Overview' }).click();
-  await page.getByText(/running tile on attic-pi, lab-2, laptop only: tiny has only 1 slot/).waitFor({ timeout: STEP_TIMEOUT_MS });
-  await page.getByRole('row', { name: /^tiny .* idle: left out of wide, because it has only 1 slot/ }).waitFor({ timeout: STEP_TIMEOUT_MS });
-  await page.getByRole('heading', { name: /^1 job is running on [123] of 4 nodes/ }).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText(/running tile on attic-pi, lab-2, laptop only: tiny has only 1 slot/).waitFor();
+  await page.getByRole('row', { name: /^tiny .* idle: left out of wide, because it has only 1 slot/ }).waitFor();
+  await page.getByRole('heading', { name: /^1 job is running on [123] of 4 nodes/ }).waitFor();
   await page.locator('article').getByRole('link', { name: 'wide', exact: true }).click();
   await page.getByRole('list', { name: 'Nodes that are left out' }).getByText('tiny has only 1 slot (for tile)').waitFor();
   await checkAccessibility(page, `jobs/${list(0, 'ls')[0].job}`);
@@ -332,7 +464,7 @@ async function fullTest() {
   await page.getByText('No warnings').waitFor();
   others[1].kill('SIGKILL');
   const killed = Date.now();
-  await page.getByRole('link', { name: /^laptop is (down|unresponsive)$/ }).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('link', { name: /^laptop is (down|unresponsive)$/ }).waitFor();
   const elapsedMs = Date.now() - killed;
   assert(elapsedMs < 3000, `a killed node was shown after ${elapsedMs} ms`);
   report(`a killed node is shown after ${elapsedMs} ms`);
@@ -343,7 +475,7 @@ async function fullTest() {
   first.kill('SIGKILL');
   await page.getByText('attic-pi is not responding').waitFor();
   await start(0);
-  await page.getByText('attic-pi is not responding').waitFor({ state: 'detached', timeout: STEP_TIMEOUT_MS });
+  await page.getByText('attic-pi is not responding').waitFor({ state: 'detached' });
   report('the page reports a lost connection, and recovers when the node is back');
   assert.deepEqual([crossOriginRequests, pageErrors], [[], []], 'no request leaves the origin, and no script fails');
 }
@@ -368,7 +500,7 @@ async function takeScreenshots(directory) {
   mkdirSync(directory, { recursive: true });
   const context = await browser.newContext({ viewport: { width: 1280, height: 960 }, colorScheme: 'light' });
   const { page } = await open(context);
-  await page.getByText('/in/nothing: No such file').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText('/in/nothing: No such file').waitFor();
   submitFractalJobs();
   const job = list(0, 'ls').find((job) => job.name === 'fractal');
   await waitUntil('much of the picture is rendered', () => list(0, 'ls').find((known) => known.job === job.job).done > 12);
@@ -376,7 +508,7 @@ async function takeScreenshots(directory) {
   await page.emulateMedia({ colorScheme: 'dark' });
   await waitUntil('the picture is rendered', () => list(0, 'ls').find((known) => known.job === job.job).state === 'done');
   await page.goto(`${new URL(page.url()).origin}/#/jobs/${job.job}/stitch/0`);
-  await page.getByRole('img', { name: 'poster.png' }).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('img', { name: 'poster.png' }).waitFor();
   await page.screenshot({ path: join(directory, 'job.png') });
   report(`two screenshots are in ${directory}`);
 }
@@ -387,6 +519,7 @@ async function open(context, hostname = '127.0.0.1') {
   const file = (url) => join(resolve(files), new URL(url).pathname.replace(/^\/$/, 'index.html'));
   if (files) await context.route((url) => existsSync(file(url)), (route) => route.fulfill({ path: file(route.request().url()) }));
   const page = await context.newPage();
+  context.setDefaultTimeout(STEP_TIMEOUT_MS);
   const [pageErrors, crossOriginRequests] = [[], []];
   const printed = run(0, 'ui', '--print').trim().split(/\s+/).find((word) => word.startsWith('http'));
   const url = Object.assign(new URL(printed), { hostname }).href;

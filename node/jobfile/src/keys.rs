@@ -35,7 +35,7 @@ use super::inputs::UpstreamInput;
 use super::schema::{
     JobFileTableSchema, JobFileValueSchema, TableEntries, boolean, duration, integer, key, leaf,
     list, map, one_of, one_or_more, only_true, parsed_string, scalar, size, string, table,
-    template, validated_string,
+    template, validated_string, verbatim_string,
 };
 use super::syntax::{Located, LocatedString, TomlValue};
 use super::walk::ExcludePatterns;
@@ -589,7 +589,7 @@ pub(super) static TASK_KEYS: LazyLock<JobFileTableSchema<JobFileTaskDefinition>>
             fork_join_tasks: integer(1..=i64::from(swarm_protocol::STAGE_TASKS_MAX)).map_value(Some).spanned() => it.fork_join_tasks,
             /// The paths that every task of a module has in its working directory. Set by
             /// `swarm module run`.
-            working_paths: list("paths", string()) => it.working_paths,
+            working_paths: list("paths", verbatim_string()) => it.working_paths,
             /// Tasks that must complete before this one starts.
             needs: list("task names", dependency()) => it.needs,
         };
@@ -736,7 +736,7 @@ fn each() -> JobFileValueSchema<InputSourceConfig> {
         json: string().map_value(JobFileInputSource::Json).map_value(Some) => it.kind,
         /// Run one task for each of these strings or lists of strings. Strings that name a local
         /// file or directory cause it to be uploaded.
-        items: list("strings", one_or_more(string())).with_len(1..=ITEMS_MAX).map_value(JobFileInputSource::Items).map_value(Some) => it.kind,
+        items: list("strings", one_or_more(verbatim_string())).with_len(1..=ITEMS_MAX).map_value(JobFileInputSource::Items).map_value(Some) => it.kind,
         /// Run one task for each element of the JSON array in this file. An element maps the paths
         /// of the task's files to {"blob": "blake3:…", "size": BYTES} or {"text": "…"}.
         blobs: string().map_value(JobFileInputSource::BlobSets).map_value(Some) => it.kind,
@@ -745,7 +745,7 @@ fn each() -> JobFileValueSchema<InputSourceConfig> {
         by: integer(1..=ITEMS_MAX as i64) => it.batch_size,
         /// For each of the `items`, the paths that a module has in its working directory. No other
         /// path is then uploaded, and every item is a list. Set by `swarm module run`.
-        working_paths: list("lists of paths", list("paths", string())) => it.working_paths,
+        working_paths: list("lists of paths", list("paths", verbatim_string())) => it.working_paths,
     }
     .exactly_one_of(&["lines", "files", "json", "items", "blobs"])
     .requires("by", &["lines", "files"])

@@ -201,6 +201,11 @@ fn property_names(schema: &Json) -> Vec<&str> {
 
 /// Parses a string that may contain `{{ }}` expressions.
 pub(super) fn template() -> JobFileValueSchema<LocatedString> {
+    verbatim_string()
+}
+
+/// Parses a string that is the user's data, in which `{{ }}` has no meaning.
+pub(super) fn verbatim_string() -> JobFileValueSchema<LocatedString> {
     leaf("a string", json!({ "type": "string" }), |value| {
         Ok(value.locate(value.text()))
     })

@@ -26,6 +26,7 @@ const DASHBOARD_FILES: &[(&str, &[u8])] = embed_files![
     "main.js",
     "nodes.js",
     "overview.js",
+    "parts.js",
     "ring.js",
     "stages.js",
     "storage.js",

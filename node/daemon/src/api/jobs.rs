@@ -100,7 +100,7 @@ struct JobListQueryParams {
     /// Return only jobs in one of these comma-separated states.
     #[serde(default)]
     state: String,
-    /// Return only jobs whose id contains this string.
+    /// Return only jobs whose id contains this string, in any case.
     #[serde(default)]
     name: String,
     /// Return only jobs with all of these labels, one per line: `team=art`, or `team` for any
@@ -117,7 +117,7 @@ impl JobListQueryParams {
     fn matches(&self, job: &JobSummary, id: &str, state: JobState) -> bool {
         let mut states = self.state.split(',');
         (self.state.is_empty() || states.any(|wanted| wanted == variant_name(&state)))
-            && id.contains(&self.name)
+            && id.to_lowercase().contains(&self.name.to_lowercase())
             && self.label.lines().all(|label| has_label(job, label))
     }
 }

@@ -22,13 +22,12 @@ use super::jobs::{find_job, poll_timeout, resolve_job_id, wait_for_job};
 use super::routes::{ApiRoutes, JSON_LINES};
 use super::server::{ApiResult, ApiState};
 use super::streaming::{StreamAborted, StreamingResponseSender};
+use crate::handle::elements::{LABELLED_TASKS_MAX, LabelSelection};
 use crate::handle::follow::FinishedTaskFollower;
 use crate::handle::{NodeHandle, UserRequestError};
 
 /// Size of a response chunk: large enough for few system calls, small enough to use little memory.
 const CHUNK_BYTES: usize = 128 << 10;
-/// How many tasks one request for items may name.
-const LABELLED_TASKS_MAX: usize = 1000;
 
 pub(super) fn routes() -> ApiRoutes {
     ApiRoutes::default()
@@ -71,7 +70,10 @@ struct ItemLabelsQueryParams {
     #[serde(default)]
     stage: u16,
     /// Comma-separated positions of up to 1,000 tasks in the stage.
+    #[serde(default)]
     tasks: String,
+    /// In place of `tasks`, select the first 1,000 whose item contains this text, in any case.
+    contains: Option<String>,
 }
 
 /// Builds the lines of one response.
@@ -91,16 +93,23 @@ async fn item_labels(
     Query(query): Query<ItemLabelsQueryParams>,
 ) -> ApiResult<Json<ListResponse<TaskItemLabel>>> {
     let tasks: Option<Vec<u32>> = query.tasks.split(',').map(|it| it.parse().ok()).collect();
-    let Some(tasks) = tasks.filter(|it| it.len() <= LABELLED_TASKS_MAX) else {
-        let message = format!("`tasks` must be a list of up to {LABELLED_TASKS_MAX} numbers");
-        return Err(ApiError::new(ErrorCode::Usage, message));
+    let selection = match (query.contains, tasks) {
+        (Some(text), _) => LabelSelection::Containing(text.to_lowercase()),
+        (None, Some(tasks)) if tasks.len() <= LABELLED_TASKS_MAX => LabelSelection::Tasks(tasks),
+        (None, _) => {
+            let message = format!("`tasks` must be a list of up to {LABELLED_TASKS_MAX} numbers");
+            return Err(ApiError::new(ErrorCode::Usage, message));
+        }
     };
     let (_, spec, _) = find_job(&api.handle, &id).await?;
     let Some(stage) = spec.stages.get(usize::from(query.stage)) else {
         let message = format!("{id} has no stage {}", query.stage);
         return Err(ApiError::new(ErrorCode::NotFound, message));
     };
-    let labels = api.handle.task_labels(stage, spec.submitter, tasks).await;
+    let labels = api
+        .handle
+        .task_labels(stage, spec.submitter, selection)
+        .await;
     let labels = labels.map_err(to_api_error)?.into_iter();
     let items = labels.map(|(task, label)| TaskItemLabel { task, label });
     Ok(Json(ListResponse::new(ITEM_LABELS_SCHEMA, items.collect())))

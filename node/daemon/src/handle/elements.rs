@@ -9,6 +9,41 @@ use crate::handle::{NodeHandle, UserRequestError};
 
 /// The length at which a label is cut off, in bytes.
 const LABEL_BYTES_MAX: usize = 1024;
+/// How many labels one request may get.
+pub(crate) const LABELLED_TASKS_MAX: usize = 1000;
+
+/// The tasks whose labels are wanted.
+pub(crate) enum LabelSelection {
+    Tasks(Vec<u32>),
+    /// Those whose label in lower case contains this text.
+    Containing(String),
+}
+
+impl LabelSelection {
+    /// Returns the labels of the selected ones among `count` tasks.
+    fn collect(
+        self,
+        count: u32,
+        label_of: impl Fn(u32) -> Result<Option<String>, UserRequestError>,
+    ) -> Result<Vec<(u32, String)>, UserRequestError> {
+        let (tasks, text): (Box<dyn Iterator<Item = u32>>, _) = match self {
+            Self::Tasks(tasks) => (Box::new(tasks.into_iter()), String::new()),
+            Self::Containing(text) => (Box::new(0..count), text),
+        };
+        let mut labels = Vec::new();
+        for task in tasks.filter(|it| *it < count) {
+            let label = label_of(task)?.filter(|it| it.to_lowercase().contains(&text));
+            if let Some(mut label) = label {
+                label.truncate(label.floor_char_boundary(LABEL_BYTES_MAX));
+                labels.push((task, label));
+            }
+            if labels.len() == LABELLED_TASKS_MAX {
+                break;
+            }
+        }
+        Ok(labels)
+    }
+}
 
 impl NodeHandle {
     /// Loads all items of a stage, which are none unless it has a list.
@@ -23,32 +58,26 @@ impl NodeHandle {
         }
     }
 
-    /// Returns a label, such as `in/cat.png` or `x = 1, y = 2`, for each of these tasks that has more
+    /// Returns a label, such as `in/cat.png` or `x = 1, y = 2`, for each selected task that has more
     /// than an index.
     pub(crate) async fn task_labels(
         &self,
         stage: &StageSpec,
         holder: NodeId,
-        mut tasks: Vec<u32>,
+        selection: LabelSelection,
     ) -> Result<Vec<(u32, String)>, UserRequestError> {
-        tasks.retain(|task| *task < stage.count);
+        let count = stage.count;
         let Some(hash) = item_list(stage) else {
-            let label = |task| Some((task, matrix_label(stage, task)?));
-            return Ok(tasks.into_iter().filter_map(label).collect());
+            let stage = stage.clone();
+            let label_of = move |task| Ok(matrix_label(&stage, task));
+            return blocking(move || selection.collect(count, label_of)).await;
         };
         let _guard = self.blobs.guard([hash]);
         self.fetcher.ensure(vec![hash], &[holder]).await?;
         let (blobs, limit) = (self.blobs.clone(), self.list_memory_limit);
         blocking(move || {
             let items = open_list::<TaskArrayParameter>(&blobs, hash, LIST_BYTES_MAX, limit)?;
-            let mut labels = Vec::new();
-            for task in tasks {
-                if let Some(item) = items.get(task)? {
-                    let end = item.text.floor_char_boundary(LABEL_BYTES_MAX);
-                    labels.push((task, item.text[..end].to_owned()));
-                }
-            }
-            Ok(labels)
+            selection.collect(count, |task| Ok(items.get(task)?.map(|it| it.text.clone())))
         })
         .await
     }

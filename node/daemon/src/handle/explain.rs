@@ -23,6 +23,7 @@ use swarm_protocol::{
 };
 use tokio::time::timeout;
 
+use crate::handle::elements::LabelSelection;
 use crate::handle::{NodeHandle, UserRequestError};
 
 /// Timeout for fetching a failed task's stderr blob or item list. It is short because they only add
@@ -232,7 +233,7 @@ impl NodeHandle {
         let (Some(index), Some(stage)) = (reason.first_position, stage) else {
             return;
         };
-        let labels = self.task_labels(stage, spec.submitter, vec![index]);
+        let labels = self.task_labels(stage, spec.submitter, LabelSelection::Tasks(vec![index]));
         if let Ok(Ok(mut labels)) = timeout(DETAIL_FETCH_TIMEOUT, labels).await {
             reason.item = labels.pop().map(|(_, label)| label);
         }

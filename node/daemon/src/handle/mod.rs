@@ -10,7 +10,7 @@ pub(crate) mod attachment;
 mod blob_usage;
 mod bundling;
 pub(crate) mod drain;
-mod elements;
+pub(crate) mod elements;
 mod error;
 pub(crate) mod explain;
 pub(crate) mod follow;

@@ -289,7 +289,7 @@ async fn start(dir: &Path) -> NodeRuntime {
 }
 
 /// Starts two nodes, and waits until the first knows the second.
-async fn start_pair(dirs: &[tempfile::TempDir; 2], slots: u32) -> [NodeRuntime; 2] {
+async fn start_pair(dirs: &[tempfile::TempDir; 2], slots: usize) -> [NodeRuntime; 2] {
     let founding = NodeRuntimeOptions {
         slots,
         ..options(dirs[0].path())

@@ -4,9 +4,10 @@
  * @typedef {{ id: string, job: string, name: string, state: string, tasks: number, done: number, failed: number, cancelled: number,
  *   submitted: string, submitter: string, labels: Record<string, string>, priority: number }} Job
  * @typedef {{ name: string, array: boolean, tasks: number, done: number, failed: number, cancelled: number, outputs: string[],
- *   needs: number[], first_index?: number }} Stage
+ *   needs: number[], first_index?: number, workspace?: { delivery?: string } }} Stage
  * @typedef {{ node: string, name: string, reason: string, stages?: string[], requested: boolean }} ExcludedNode
- * @typedef {Job & { description: string, stages: Stage[], excluded_nodes: ExcludedNode[], size_bytes?: number, max_parallel?: number }} JobDetail
+ * @typedef {Job & { description: string, stages: Stage[], excluded_nodes: ExcludedNode[], size_bytes?: number, max_parallel?: number,
+ *   next_generation?: string }} JobDetail
  * @typedef {{ run: Job, items: Job[] }} RunParts
  * @typedef {{ acknowledged: boolean, has_replica: boolean, input_bytes: number, replicated_bytes: number, missing_bytes: number,
  *   inputs_released: boolean, results_released: boolean }} JobData
@@ -22,7 +23,7 @@
  *   failed_on: string | null, stdout: Bytes, stderr: Bytes, outputs: { path: string, hash: string, len_bytes: number }[],
  *   holders: string[], released?: string[], disputed: boolean, producer?: string, usage?: { run_ms: number, cpu_ms: number, memory_bytes: number } }} TaskRun
  * @typedef {{ text: string, cause: string, stage?: string, first?: string, first_position?: number, tasks?: number }} Reason
- * @typedef {{ state: string, reasons: Reason[], hint: string, placement_note?: string, excluded_nodes?: ExcludedNode[] }} Explanation
+ * @typedef {{ state: string, reasons: Reason[], hint: string, placement_note?: string, excluded_nodes?: ExcludedNode[], part?: string }} Explanation
  */
 
 // `localhost` has two addresses, and another program may listen on the one that the node does not use.
@@ -165,14 +166,16 @@ export async function fetchTasks(job, filter, limit, signal) {
 export const fetchBlob = (hash, from, offset = 0) => request(`/v1/blobs/${hash}${query({ from: from.join(','), offset: offset || null })}`);
 
 const TAIL_BYTES = 128 * 1024;
+const BINARY_NOTICE = '(binary data, which you can download)';
 
 /** Reads the tail of a task's captured output. @param {Bytes} bytes @param {TaskRun} run @returns {Promise<string>} */
 export async function readOutputTail(bytes, { holders, released }) {
   if (bytes.text != null) return bytes.text;
-  if (bytes.hex != null) return `(binary) ${bytes.hex}`;
+  if (bytes.hex != null) return BINARY_NOTICE;
   if (!bytes.blob) return '';
   if (released?.includes(bytes.blob.hash)) return '(released to free disk space)';
   const skipped = Math.max(0, bytes.blob.len_bytes - TAIL_BYTES);
   const text = await (await fetchBlob(bytes.blob.hash, holders, skipped)).text();
+  if (text.includes('\0')) return BINARY_NOTICE;
   return skipped ? `… ${skipped} earlier bytes omitted …\n${text.slice(text.indexOf('\n') + 1)}` : text;
 }

@@ -229,9 +229,12 @@ export function actionButton(label, work, kind = '') {
   return h(`button${kind}`, { type: 'button', onclick }, label);
 }
 
+/** Shows text between backticks as code. @param {string} text */
+export const withInlineCode = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', null, part) : part));
+
 /** Shows a notification for a few seconds. @param {string} text @param {string} [kind] */
 export function showToast(text, kind = '') {
-  const toast = h(`p${kind}`, null, text);
+  const toast = h(`p${kind}`, null, withInlineCode(text));
   document.getElementById('toasts')?.append(toast);
   setTimeout(() => toast.remove(), 4000 + 60 * text.length);
 }

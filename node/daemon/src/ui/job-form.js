@@ -11,16 +11,14 @@ import { bytes, h, render, showError } from './dom.js';
 /**
  * Creates the form. It draws itself, so that it keeps what the user has typed.
  * @param {(jobFile: string) => void} onChange @param {() => string[]} droppedPaths
- * @returns {{ element: HTMLElement, update: () => void }} `update` writes the job file again, if the form is in use.
+ * @returns {{ element: HTMLFieldSetElement, update: () => void, hasProgram: () => boolean }} `update` writes the job file again.
  */
 export function jobForm(onChange, droppedPaths) {
   /** @type {Fields} */
   const fields = { name: 'job', program: '', environment: '', items: '', outputs: '', slots: '', memory: '', gpus: '' };
   /** @type {Set<StoredFile>} */
   const selected = new Set();
-  const update = () => {
-    if (fields.program.trim()) onChange(jobFile(fields, [...selected], droppedPaths()));
-  };
+  const update = () => onChange(jobFile(fields, [...selected], droppedPaths()));
 
   /** @param {keyof Fields} name @param {string} label @param {Record<string, any>} [props] @param {string} [tag] */
   const field = (name, label, props = {}, tag = 'input') => h('label', null, h('span', null, label), h(tag, {
@@ -40,9 +38,9 @@ export function jobForm(onChange, droppedPaths) {
     render(picker, files.length ? files.map(checkbox) : h('p.quiet', null, 'Files that you upload on the ', h('a', { href: '#/files' }, 'Files'), ' page appear here.'));
   }).catch(showError);
 
-  const element = h('div.form', { key: 'form' },
+  const element = h('fieldset.form', { key: 'form', 'aria-label': 'Job' },
     field('name', 'Job name'),
-    field('program', 'Shell command, or the name of a .wasm file', { placeholder: 'sort "$1" > sorted.txt' }),
+    field('program', 'Shell command, or a .wasm file and its arguments', { placeholder: 'sort "$1" > sorted.txt' }),
     field('environment', 'Container image or programs: the output of swarm pack', { placeholder: '{"environment": …}' }),
     h('p.quiet', null, 'Without it, the command uses what is installed on the nodes. For an image, run ',
       h('code', null, `echo '{"image": "docker://alpine"}' | swarm pack`), ' in a terminal.'),
@@ -54,26 +52,28 @@ export function jobForm(onChange, droppedPaths) {
       field('memory', 'Memory per task', { placeholder: '2GiB' }),
       field('gpus', 'GPUs per task', { type: 'number', min: 0, step: 'any', placeholder: '0' })));
   element.isSelfUpdating = true;
-  return { element, update };
+  return { element, update, hasProgram: () => !!fields.program.trim() };
 }
 
 /** @param {Fields} fields @param {StoredFile[]} stored @param {string[]} dropped */
 function jobFile(fields, stored, dropped) {
-  const program = fields.program.trim();
-  const isModule = /^\S+\.wasm$/.test(program);
+  const command = fields.program.trim();
+  const [program = '', ...words] = splitWords(command);
+  const isModule = program.endsWith('.wasm');
   const items = fields.items.split('\n').filter((line) => line.trim());
   const itemArguments = items.length ? ['{{ item }}'] : [];
   const outputs = fields.outputs.split(',').map((path) => path.trim()).filter(Boolean);
   const resources = [fields.slots && `slots = ${fields.slots}`, fields.memory && `memory = ${toml(fields.memory)}`, Number(fields.gpus) && `gpu = ${fields.gpus}`].filter(Boolean);
   const storedModule = stored.find((file) => file.name === program);
-  // Braces in a command are the shell's, not those of a template.
-  const script = program.replaceAll('{{', '{{ "{{" }}');
-  const input = (/** @type {string} */ name, /** @type {string} */ source) => name !== program && `inputs.${toml(name)} = { ${source}${isModule ? '' : ', here = "copy"'} }`;
+  const moduleArguments = words.some((word) => word.includes('$1'))
+    ? words.map((word) => asText(word).replaceAll('$1', '{{ item }}'))
+    : [...words.map(asText), ...itemArguments];
+  const input = (/** @type {string} */ name, /** @type {string} */ source) => !(isModule && name === program) && `inputs.${toml(name)} = { ${source}${isModule ? '' : ', here = "copy"'} }`;
 
   const lines = [
-    isModule ? `wasm = ${toml(storedModule ? `blake3:${storedModule.hash}` : program)}` : `command = ${toml(['sh', '-c', script, 'sh', ...itemArguments])}`,
+    isModule ? `wasm = ${toml(storedModule ? `blake3:${storedModule.hash}` : program)}` : command && `command = ${toml(['sh', '-c', asText(command), 'sh', ...itemArguments])}`,
     fields.environment.trim() && `environment = ${toml(packedEnvironment(fields.environment))}`,
-    isModule && items.length && `args = ${toml(itemArguments)}`,
+    isModule && moduleArguments.length && `args = ${toml(moduleArguments)}`,
     items.length && `each = { items = ${toml(items)} }`,
     ...stored.map((file) => input(file.name, `blob = "blake3:${file.hash}"`)),
     ...dropped.map((path) => input(path, `file = ${toml(path)}`)),
@@ -82,6 +82,12 @@ function jobFile(fields, stored, dropped) {
   ];
   return `name = ${toml(fields.name)}\n\n[task.main]\n${lines.filter(Boolean).join('\n')}\n`;
 }
+
+/** Escapes braces, which would start a template. @param {string} text */
+const asText = (text) => text.replaceAll('{{', '{{ "{{" }}');
+
+/** Splits a line at the spaces that are not in quotes. @param {string} line */
+const splitWords = (line) => (line.match(/(?:"[^"]*"|'[^']*'|\S)+/g) ?? []).map((word) => word.replace(/"([^"]*)"|'([^']*)'/g, '$1$2'));
 
 /** The environment in the output of `swarm pack`. Other text is returned as it is, so that validation rejects it. @param {string} text */
 function packedEnvironment(text) {

@@ -2,6 +2,7 @@
 
 import { get, query } from './api.js';
 import { relativeTime, bytes, colour, showError, h, preserve, virtualRows, number, progress, render, stateBadge } from './dom.js';
+import { shownState } from './explanation.js';
 import { live } from './live.js';
 import { DISK_USAGE_REFRESH_MS, totalBytes } from './storage.js';
 
@@ -10,7 +11,8 @@ const PAGE_SIZE = 200;
 const PREFETCH_PX = 3000;
 /** Rows are drawn again after scrolling this many pixels. */
 const REDRAW_SCROLL_PX = 150;
-const STATES = [['', 'all'], ['running,stopping', 'running'], ['failed', 'failed'], ['done', 'done'], ['cancelled', 'cancelled']];
+const UNFINISHED = 'running,stopping';
+const STATES = [['', 'all'], [UNFINISHED, 'unfinished'], ['waiting', 'waiting'], ['failed', 'failed'], ['done', 'done'], ['cancelled', 'cancelled']];
 
 /** @param {HTMLElement} root @param {URLSearchParams} search */
 export function jobs(root, search) {
@@ -26,9 +28,10 @@ export function jobs(root, search) {
   let sizes = new Map();
   let sizesRequestedAt = 0;
 
+  // The node knows no state `waiting`, so such jobs are picked from the running ones.
+  const filterParams = () => ({ state: filter.state === 'waiting' ? 'running' : filter.state, name: filter.name });
   const matchesFilter = (/** @type {import('./api.js').Job} */ job) =>
-    (!filter.state || filter.state.split(',').includes(job.state)) && job.id.includes(filter.name);
-  const filterParams = () => ({ state: filter.state, name: filter.name });
+    (!filter.state || filterParams().state.split(',').includes(job.state)) && job.id.toLowerCase().includes(filter.name.toLowerCase());
   const setFilter = (/** @type {Partial<typeof filter>} */ change) => {
     history.replaceState(null, '', `#/jobs${query({ ...filter, ...change })}`);
     view.go([], new URLSearchParams(/** @type {any} */ ({ ...filter, ...change })));
@@ -75,7 +78,8 @@ export function jobs(root, search) {
   function draw() {
     drawnScrollY = scrollY;
     const isNearEnd = end.getBoundingClientRect().top < innerHeight + PREFETCH_PX;
-    end.textContent = isComplete ? (loaded.length ? '' : filter.state || filter.name ? 'No matching jobs.' : 'No jobs yet.') : 'Loading …';
+    const shown = filter.state === 'waiting' ? loaded.filter((job) => shownState(job) === 'waiting') : loaded;
+    end.textContent = isComplete ? (shown.length ? '' : filter.state || filter.name ? 'No matching jobs.' : 'No jobs yet.') : 'Loading …';
     render(root,
       h('h1', null, 'Jobs'),
       h('form.filters', { onsubmit: (/** @type {Event} */ event) => event.preventDefault() },
@@ -88,7 +92,7 @@ export function jobs(root, search) {
         h('small', null, `${number(live.status?.jobs ?? 0)} total`)),
       h('div.wide', { tabindex: 0, role: 'region', 'aria-label': 'Jobs' }, h('table.jobs', null,
         h('thead', null, h('tr', null, ['Job', 'State', 'Progress', 'Tasks', 'Failed', 'Submitted', 'Via', 'Size'].map((title) => h('th', { scope: 'col' }, title)))),
-        h('tbody', null, virtualRows(root.querySelector('tbody'), loaded, (job) => row(job, sizes.get(job.job)))))),
+        h('tbody', null, virtualRows(root.querySelector('tbody'), shown, (job) => row(job, sizes.get(job.job)))))),
       preserve(end));
     if (isNearEnd) loadNextPage().catch(showError);
   }
@@ -116,13 +120,13 @@ function sortsAfter(job, last) {
 /** @param {URLSearchParams} search */
 function parseFilter(search) {
   const state = search.get('state') ?? '';
-  return { state: state === 'running' ? 'running,stopping' : state, name: search.get('name') ?? '' };
+  return { state: state === 'running' ? UNFINISHED : state, name: search.get('name') ?? '' };
 }
 
 /** @param {import('./api.js').Job} job @param {number} [size] */
 const row = (job, size) => h('tr', { key: job.job },
   h('td', null, h('a.name', { href: `#/jobs/${job.job}`, '--job-colour': colour(job.job) }, job.name), ' ', h('small', null, job.job.slice(0, 8))),
-  h('td', null, stateBadge(job.state)),
+  h('td', null, stateBadge(shownState(job))),
   h('td', null, progress(job)),
   h('td.number', null, number(job.tasks)),
   h('td.number', null, job.failed ? h('b.bad', null, number(job.failed)) : ''),

@@ -1,8 +1,8 @@
 // The table of machines on the Overview page: what each is doing, or why it is not.
 
 import { get } from './api.js';
-import { bytes, formatDuration, h, pluralize } from './dom.js';
-import { cachedExplanation, withInlineCode } from './explanation.js';
+import { bytes, formatDuration, h, pluralize, withInlineCode } from './dom.js';
+import { cachedExplanation } from './explanation.js';
 import { live } from './live.js';
 import { nodeStateBadge } from './nodes.js';
 

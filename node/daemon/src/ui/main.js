@@ -17,7 +17,7 @@ import { swarm } from './swarm.js';
 const PAGES = [
   ['', 'Overview', overview],
   ['nodes', 'Nodes', nodes],
-  ['jobs', 'Jobs', (root, rest, query) => (rest.length ? job(root, rest) : jobs(root, query))],
+  ['jobs', 'Jobs', (root, rest, query) => (rest.length ? job(root, rest, query.get('part')) : jobs(root, query))],
   ['submit', 'Submit', submit],
   ['storage', 'Storage', storage],
   ['files', 'Files', files],
@@ -35,7 +35,7 @@ function route() {
   const [path, search = ''] = location.hash.replace(/^#\/?/, '').split('?');
   const [name, ...rest] = path.split('/').map(decodeURIComponent);
   const page = PAGES.find(([pageName]) => pageName === name) ?? PAGES[0];
-  const nextRoute = [page[0], page[0] === 'jobs' ? rest[0] : ''].join('/');
+  const nextRoute = [page[0], page[0] === 'jobs' ? rest[0] : '', new URLSearchParams(search).get('part')].join('/');
   if (nextRoute === currentRoute && view && 'go' in view) {
     /** @type {any} */ (view).go(rest, new URLSearchParams(search));
   } else {
@@ -87,6 +87,21 @@ function loginForm(error) {
     h('button', null, 'Log in'), h('small', null, error.message));
 }
 
+/**
+ * A tab that this page opens gets a copy of its token, unlike one that the browser opens. Storage that all tabs share would also be
+ * open to a page of another process that takes the node's port.
+ * @param {MouseEvent} event
+ */
+function openInNewTab(event) {
+  const link = /** @type {Element} */ (event.target).closest('a[href^="#/"]');
+  if (!link || !(event.button === 1 || (event.button === 0 && (event.ctrlKey || event.metaKey)))) return;
+  event.preventDefault();
+  const tab = open(/** @type {string} */ (link.getAttribute('href')));
+  if (tab) tab.opener = null;
+}
+
+addEventListener('click', openInNewTab);
+addEventListener('auxclick', openInNewTab);
 addEventListener('hashchange', () => {
   takeTokenFromUrl().then(refreshNow, showError);
   route();

@@ -1,11 +1,12 @@
 // The Overview page: the machines, running and failed jobs with explanations, and warnings.
 
-import { relativeTime, colour, h, preserve, number, progress, pluralize, render, formatDuration } from './dom.js';
+import { relativeTime, colour, h, preserve, number, progress, pluralize, render, formatDuration, withInlineCode } from './dom.js';
 import { NEWEST_JOBS_MAX, WINDOW_MS, live } from './live.js';
 import { MachineTable } from './machines.js';
 import { legend } from './ring.js';
 import { Timeline } from './timeline.js';
-import { withInlineCode, isFinished, parseReason, taskLink, cachedExplanation } from './explanation.js';
+import { parseReason, taskLink, cachedExplanation } from './explanation.js';
+import { isFinished } from './parts.js';
 
 const FAILURES_SHOWN = 4;
 const RUNNING_SHOWN = 6;
@@ -103,10 +104,11 @@ const noJobsHint = () => h('p.quiet', null, 'No running or waiting jobs. ', h('a
 
 /** @param {import('./api.js').Job} job */
 function failedJob(job) {
-  const reason = cachedExplanation(job)?.reasons[0];
+  const explanation = cachedExplanation(job);
+  const reason = explanation?.reasons[0];
   const { task, summary, outputTail } = parseReason(reason?.text ?? '');
   return h('article.item.failure', { key: job.job },
-    h('a.name', { href: taskLink(job.job, reason?.stage, reason?.first_position), '--job-colour': colour(job.job) }, job.name),
+    h('a.name', { href: taskLink(job.job, reason?.stage, reason?.first_position, explanation?.part), '--job-colour': colour(job.job) }, job.name),
     h('span.count', null, relativeTime(job.submitted)),
     h('p.reason', null, task && h('b', null, task), ' ', summary ? withInlineCode(summary) : `${pluralize(job.failed, 'task')} failed`),
     outputTail && h('pre.output', { tabindex: 0 }, outputTail));

@@ -2,7 +2,7 @@
 
 import { request, get, post } from './api.js';
 import { actionButton, relativeTime, bytes, colour, h, svg, showToast, pluralize, render, stateBadge } from './dom.js';
-import { isFinished } from './explanation.js';
+import { isFinished } from './parts.js';
 import { refreshNow } from './live.js';
 
 const PAGE_SIZE = 100;

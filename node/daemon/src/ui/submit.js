@@ -1,7 +1,7 @@
 // The Submit page: fill in a form or drop files, validate the job, and submit it.
 
 import { post, randomHex } from './api.js';
-import { actionButton, bytes, showError, h, preserve, showToast, pluralize, render } from './dom.js';
+import { actionButton, bytes, showError, h, preserve, showToast, pluralize, render, withInlineCode } from './dom.js';
 import { jobForm } from './job-form.js';
 
 const EXAMPLE = `name = "hello"
@@ -9,6 +9,9 @@ const EXAMPLE = `name = "hello"
 [task.hello]
 wasm = "hello.wasm"
 `;
+
+/** What tells a job file from other TOML files. */
+const TASK_TABLE = /^\s*(\[\s*task\s*[.\]]|task\s*[.=])/m;
 
 /** @param {HTMLElement} root @returns {import('./main.js').View} */
 export function submit(root) {
@@ -18,7 +21,22 @@ export function submit(root) {
   text.isSelfUpdating = true;
   let validation = { text: '', kind: '' };
   let debounceTimer = 0;
-  text.oninput = () => scheduleValidation();
+  text.oninput = () => {
+    useForm(false);
+    scheduleValidation();
+  };
+
+  /** The form cannot show every job file, so it is disabled once that has been edited. @param {boolean} isUsed */
+  function useForm(isUsed) {
+    generator.element.disabled = !isUsed;
+    if (isUsed) generator.update();
+    draw();
+  }
+
+  function onFilesChanged() {
+    if (!generator.element.disabled && generator.hasProgram()) generator.update();
+    validate();
+  }
 
   const scheduleValidation = () => {
     clearTimeout(debounceTimer);
@@ -42,7 +60,8 @@ export function submit(root) {
       const plan = await post('/v1/jobs?plan=true', { body: form() });
       const stages = plan.stages.map((/** @type {any} */ stage) =>
         `${stage.name}: ${pluralize(stage.tasks, 'task')}${stage.unschedulable_reason ? `, but no node can run it: ${stage.unschedulable_reason}` : ''}`);
-      validation = { text: [`${plan.name} is valid: ${pluralize(plan.tasks, 'task')}`, ...stages, ...plan.excluded_nodes.map((/** @type {import('./api.js').ExcludedNode} */ node) => `left out: ${node.name} ${node.reason}`)].join('\n'), kind: '.good' };
+      const canRun = !plan.stages.some((/** @type {any} */ stage) => stage.unschedulable_reason);
+      validation = { text: [`${plan.name} is valid: ${pluralize(plan.tasks, 'task')}`, ...stages, ...plan.excluded_nodes.map((/** @type {import('./api.js').ExcludedNode} */ node) => `left out: ${node.name} ${node.reason}`)].join('\n'), kind: canRun ? '.good' : '.bad' };
     } catch (/** @type {any} */ error) {
       const diagnostics = (error.diagnostics ?? []).map((/** @type {any} */ diagnostic) => `${diagnostic.line ? `line ${diagnostic.line}${diagnostic.column ? `, column ${diagnostic.column}` : ''}: ` : ''}${diagnostic.message}`);
       validation = { text: (diagnostics.length ? diagnostics : [error.message, error.hint && `hint: ${error.hint}`].filter(Boolean)).join('\n'), kind: '.bad' };
@@ -61,11 +80,15 @@ export function submit(root) {
     const hasCommonRoot = found.every(([path]) => path.includes('/') && path.split('/')[0] === found[0][0].split('/')[0]);
     for (const [path, file] of found) {
       const name = hasCommonRoot ? path.slice(path.indexOf('/') + 1) : path;
-      if (/^[^/]*\.toml$/.test(name)) text.value = await file.text();
-      else files.set(name, file);
+      const content = /^[^/]*\.toml$/.test(name) ? await file.text() : '';
+      if (TASK_TABLE.test(content) && (generator.element.disabled || !generator.hasProgram())) {
+        text.value = content;
+        useForm(false);
+      } else {
+        files.set(name, file);
+      }
     }
-    if (!found.some(([path]) => path.endsWith('.toml'))) generator.update();
-    validate();
+    onFilesChanged();
   }
 
   const drop = async (/** @type {DragEvent} */ event) => {
@@ -82,11 +105,13 @@ export function submit(root) {
       h('p', null, h('label', null, 'Files ', h('input', { type: 'file', multiple: true, onchange: onFilesSelected })), ' ',
         h('label', null, 'Directory ', h('input', { type: 'file', webkitdirectory: true, onchange: onFilesSelected }))));
     render(root, h('h1', null, 'Submit a job'), dropZone, h('div.columns', null,
-      h('section', null, h('h2', null, 'Describe the job'), preserve(generator.element)),
+      h('section', null, h('h2', null, 'Describe the job'),
+        h('p', { key: 'unused', hidden: !generator.element.disabled }, 'The job file is used, not this form. ', h('button.small', { onclick: () => useForm(true) }, 'Replace it with the form')),
+        preserve(generator.element)),
       h('section', null, h('h2', null, 'Or edit its job file'), preserve(text), h('h2', null, 'Dropped files'),
         files.size ? h('ul.files', null, [...files].map(([path, file]) => h('li', null, h('span', null, path), h('small', null, bytes(file.size)),
-          h('button.small', { onclick: () => { files.delete(path); generator.update(); validate(); } }, 'Remove')))) : h('p.quiet', null, 'No files yet.'),
-        validation.text && h(`pre.output${validation.kind}`, { role: 'status' }, validation.text),
+          h('button.small', { onclick: () => { files.delete(path); onFilesChanged(); } }, 'Remove')))) : h('p.quiet', null, 'No files yet.'),
+        validation.text && h(`pre.output${validation.kind}`, { role: 'status' }, withInlineCode(validation.text)),
         h('p', null, actionButton('Submit', send, '.main')))));
   }
 

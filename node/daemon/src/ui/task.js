@@ -1,6 +1,6 @@
 // The task panel: a task's status, the tail of its output (live while it runs), and its output files.
 
-import { fetchBlob, get, query, readOutputTail, fetchTasks } from './api.js';
+import { fetchBlob, get, query, request, readOutputTail, fetchTasks } from './api.js';
 import { actionButton, bytes, showError, h, preserve, render, formatDuration } from './dom.js';
 import { live } from './live.js';
 
@@ -24,6 +24,7 @@ export class TaskPanel {
     this.run = null;
     this.captured = { stdout: '', stderr: '' };
     this.isRunning = false;
+    this.isLoading = true;
     this.abortController = new AbortController();
     /** @type {Map<string, HTMLElement>} */
     this.previews = new Map();
@@ -35,7 +36,7 @@ export class TaskPanel {
     this.close();
     this.abortController = new AbortController();
     this.selected = { stage, index };
-    [this.run, this.captured, this.isRunning] = [null, { stdout: '', stderr: '' }, false];
+    [this.run, this.captured, this.isRunning, this.isLoading] = [null, { stdout: '', stderr: '' }, false, true];
     this.previews.clear();
     this.draw();
     this.followWithRetry(this.abortController.signal);
@@ -71,14 +72,14 @@ export class TaskPanel {
       if (run?.state) {
         const [stdout, stderr] = await Promise.all([readOutputTail(run.stdout, run), readOutputTail(run.stderr, run)]);
         if (signal.aborted) return;
-        Object.assign(this, { run, captured: { stdout, stderr }, isRunning: false });
+        Object.assign(this, { run, captured: { stdout, stderr }, isRunning: false, isLoading: false });
         return this.draw();
       }
       this.run = run;
       const chunk = await get(`/v1/jobs/${this.job}/live-output${query({ stage, task: index, ...offsets })}`, signal);
       if (!chunk.runs) Object.assign(offsets, { stdout: 0, stderr: 0 });
       if (chunk.runs && !this.isRunning) this.captured = { stdout: '', stderr: '' };
-      this.isRunning = chunk.runs;
+      [this.isRunning, this.isLoading] = [chunk.runs, false];
       for (const name of /** @type {const} */ (['stdout', 'stderr'])) {
         const { text, hex = '' } = chunk[name];
         offsets[name] += text != null ? new TextEncoder().encode(text).length : hex.length / 2;
@@ -97,13 +98,20 @@ export class TaskPanel {
     const streams = /** @type {const} */ ([['stderr', 'Standard error'], ['stdout', 'Standard output']]).filter(([name]) => captured[name]);
     if (!failed) streams.reverse();
     render(this.element,
-      h('h2', null, this.title(selected.stage, selected.index), ' ', h(`span.state.${state}`, null, state)),
+      h('h2', null, this.title(selected.stage, selected.index), ' ', !this.isLoading && h(`span.state.${state}`, null, state)),
       run?.status && h(`p.task-status${failed ? '.bad' : ''}`, null, run.status, run.failed_on && !this.isRunning && ` on ${live.nodeName(run.failed_on)}`, run.attempts > 1 && `, after ${run.attempts} attempts`),
       run?.usage && h('p.quiet', null, `Used ${formatDuration(run.usage.run_ms)}`, run.usage.memory_bytes > 0 && ` and ${bytes(run.usage.memory_bytes)} of memory`, ` on ${live.nodeName(run.producer ?? '')}.`),
-      streams.map(([name, title]) => this.output(title, captured[name])),
+      streams.map(([name, title]) => [h('h3', null, title, ' ', run?.state && this.downloadButton(name)), this.output(title, captured[name])]),
       run?.truncation && h('p.quiet', null, run.truncation),
-      !streams.length && h('p.quiet', null, run?.state ? 'No output.' : this.isRunning ? 'No output yet.' : 'Not running.'),
-      !!run?.outputs.length && [h('h3', null, 'Files'), run.pack_list && h('p.quiet', null, 'The files are packed. Download them with `swarm get`.'), h('ul.files', null, run.outputs.map((file) => this.file(file, run)))]);
+      !streams.length && h('p.quiet', null, this.isLoading ? 'Loading …' : run?.state ? 'No output.' : this.isRunning ? 'No output yet.' : 'Not running.'),
+      !!run?.outputs.length && [h('h3', null, 'Files'), run.pack_list && h('p.quiet', null, 'The files are packed. “Download files” above has them all.'), h('ul.files', null, run.outputs.map((file) => this.file(file, run)))]);
+  }
+
+  /** @param {'stdout' | 'stderr'} stream */
+  downloadButton(stream) {
+    const { stage, index } = /** @type {{ stage: number, index: number }} */ (this.selected);
+    const path = `/v1/jobs/${this.job}/logs${query({ stage, task: index, stderr: stream === 'stderr' })}`;
+    return actionButton('Download', async () => saveAs(await (await request(path)).blob(), `task-${index}.${stream}`), '.small');
   }
 
   /** Renders an output stream, scrolled to its end unless the user has scrolled up. @param {string} title @param {string} text */
@@ -116,7 +124,7 @@ export class TaskPanel {
         shown.scrollTop = shown.scrollHeight;
       });
     }
-    return [h('h3', null, title), box];
+    return box;
   }
 
   /** @param {{ path: string, hash: string, len_bytes: number }} file @param {import('./api.js').TaskRun} run */

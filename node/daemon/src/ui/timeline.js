@@ -228,7 +228,7 @@ export class Timeline {
     this.canvas.style.cursor = found && this.options.open ? 'pointer' : '';
     if (!found) return;
     const { run } = found;
-    const duration = formatDuration((run.ended ?? Date.now()) - run.began);
+    const duration = formatDuration(run.ended == null ? run.ago_ms : run.ended - run.began);
     const status = run.lost ? `lost with its node after ${duration}` : run.ended == null ? `running for ${duration}` : `took ${duration}`;
     const summary = run.tasks > 1 ? `${pluralize(run.tasks, 'task')}, ${formatDuration(run.busy_ms / run.tasks)} each` : status;
     this.tooltip.textContent = `${this.options.name(run)}: ${summary}${run.failed ? `; ${number(run.failed)} failed` : ''}`;
