@@ -7,7 +7,7 @@ import pytest
 from tests.harness.paths import REPOSITORY
 from tests.harness.prerequisites import require_installed, run_check
 
-BROWSER_TEST = REPOSITORY / "node/cli/tests/ui.mjs"
+BROWSER_TEST = REPOSITORY / "cli/tests/ui.mjs"
 
 
 @pytest.fixture(autouse=True)

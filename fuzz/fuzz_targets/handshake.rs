@@ -1,5 +1,5 @@
 //! Decodes what a peer sends before it is admitted (handshakes, replies and appeals), and passes it
-//! to the admission logic and the core in the same order as `node/daemon/src/network/gate.rs`.
+//! to the admission logic and the core in the same order as `node/src/network/gate.rs`.
 //!
 //! Checks that nothing panics or overflows, that no peer changes a member's role or becomes
 //! trusted, that an unknown node is admitted only with the invitation's secret, and that the node

@@ -302,7 +302,7 @@ fn client_library_knows_neither_arguments_nor_terminals() {
     let forbidden = ["clap", "indicatif", "console", "comfy-table"];
     assert_no_dependency_on("swarm-client", &[], &forbidden);
     assert_no_dependency_on("swarm-client", &[], &FORBIDDEN_IN_CLIENTS);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/client/src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/src");
     for file in rust_files(&root)
         .iter()
         .filter(|it| !it.ends_with("tests.rs"))
@@ -332,7 +332,7 @@ fn sdk_for_webassembly_does_not_depend_on_the_api_client() {
 
 #[test]
 fn cli_imports_the_daemon_only_to_configure_or_start_a_node() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/cli/src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cli/src");
     let files = rust_files(&root)
         .into_iter()
         .filter(|file| read_code(file).contains("swarm_daemon"));
@@ -349,8 +349,8 @@ fn protocol_modules_import_only_lower_layers() {
 
 #[test]
 fn node_modules_import_only_lower_layers() {
-    check_layers("node/daemon/src", &DAEMON_LAYERS);
-    check_layers("node/client/src", &CLIENT_LAYERS);
+    check_layers("node/src", &DAEMON_LAYERS);
+    check_layers("client/src", &CLIENT_LAYERS);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! What must hold for every input of the job file reader: nothing panics, and an accepted job
 //! survives value → TOML text → value.
 //!
-//! See also: `node/jobfile/tests/fuzz_seeds.rs` includes this file, and checks the seeds without
+//! See also: `api/jobfile/tests/fuzz_seeds.rs` includes this file, and checks the seeds without
 //! libFuzzer.
 
 use std::fs;
@@ -13,7 +13,7 @@ use swarm_jobfile::{
 use swarm_protocol::Hash;
 
 /// Valid job files, and the small modules and inputs that they name.
-const FIXTURES: &str = "node/jobfile/tests/jobfiles/good";
+const FIXTURES: &str = "api/jobfile/tests/jobfiles/good";
 
 /// Reads `bytes` as TOML and as JSON, and returns whether either was accepted.
 pub(crate) fn check(bytes: &[u8], repository: &Path) -> bool {

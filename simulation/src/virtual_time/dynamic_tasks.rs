@@ -1,5 +1,5 @@
 //! Jobs with dynamic tasks: the machine that runs a job's expansion stage submits the next
-//! generation, as `node/daemon/src/runner` does.
+//! generation, as `node/src/runner` does.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 """Runs calls in this process's own directory, with its own interpreter, on nodes that share both.
 
-See also: `node/client/src/in_place.rs` does the same for `swarm run --in-place`.
+See also: `client/src/in_place.rs` does the same for `swarm run --in-place`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::support::{TestDir, TestNode, eventually};
 
-#[path = "../../../../sdk/rust/macros/src/keys.rs"]
+#[path = "../../../sdk/rust/macros/src/keys.rs"]
 mod task_attribute;
 
 #[test]
@@ -221,7 +221,7 @@ fn subcommand_help_starts_with_its_summary() {
 
 #[test]
 fn every_test_that_the_threat_model_names_exists() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let directories = [
         "node",
         "protocol",

@@ -5,7 +5,7 @@
 // SWARM is the swarm binary. Needs Node.js, and Chromium in the PATH or in $CHROMIUM; without them it is skipped, or with CI=true fails.
 // playwright-core and axe-core are installed from npm into target/ui on first use. --quick takes a few seconds and checks one node
 // with a failed job; --screenshots only takes the README's two screenshots.
-// With $UI_FILES=node/daemon/src/ui the dashboard is served from that directory, so changes can be tested without a rebuild.
+// With $UI_FILES=node/src/ui the dashboard is served from that directory, so changes can be tested without a rebuild.
 // All child processes are killed by pid on exit.
 
 import assert from 'node:assert/strict';
@@ -26,7 +26,7 @@ const REMOTE_HOST = 'attic.test';
 /** The timeout of each step, generous enough for slow machines. */
 const STEP_TIMEOUT_MS = 300_000;
 
-const root = fileURLToPath(new URL('../../..', import.meta.url));
+const root = fileURLToPath(new URL('../..', import.meta.url));
 const [binary, option, directory] = process.argv.slice(2);
 const swarm = resolve(binary ?? join(root, 'target/release/swarm'));
 const chromium = process.env.CHROMIUM ?? ['chromium', 'chromium-browser', 'google-chrome'].map(which).find(Boolean);

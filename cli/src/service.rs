@@ -20,8 +20,8 @@ use super::invitation_flag::{BOOTSTRAP_VARIABLE, bootstrap_with_invitation, with
 use super::stdio::print;
 
 /// The systemd unit templates, shared with the distribution packages.
-const SYSTEM_UNIT: &str = include_str!("../../../packaging/swarm.service");
-const USER_UNIT: &str = include_str!("../../../packaging/swarm.user.service");
+const SYSTEM_UNIT: &str = include_str!("../../packaging/swarm.service");
+const USER_UNIT: &str = include_str!("../../packaging/swarm.user.service");
 /// The `ExecStart` command in the unit templates, which is replaced on installation.
 const TEMPLATE_COMMAND: &str = "/usr/bin/swarm start";
 /// The stop timeout in the unit templates, which suits the default drain timeout.

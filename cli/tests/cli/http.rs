@@ -731,11 +731,8 @@ fn grafana_dashboard_only_uses_exported_metrics() {
         metrics.contains("swarm_task_attempts_total{status=\"done\"} 1\n"),
         "{metrics}"
     );
-    let dashboard = fs::read_to_string(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/grafana.json"
-    ))
-    .unwrap();
+    let dashboard =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/grafana.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     let targets = dashboard["panels"]
         .as_array()

@@ -1040,7 +1040,7 @@ impl TestNode {
     }
 
     fn module(&self, guest: &str) -> Hash {
-        let guests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../executor/tests/guests");
+        let guests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../executor/tests/guests");
         self.blobs
             .put(&wat::parse_file(guests.join(format!("{guest}.wat"))).unwrap())
             .unwrap()
@@ -1048,7 +1048,7 @@ impl TestNode {
 
     /// A guest module that prints the file at `path` under `/in`. The path must be 8 bytes long.
     fn module_reading(&self, path: &str) -> Hash {
-        let wat = include_str!("../../../../../executor/tests/guests/reads_in.wat")
+        let wat = include_str!("../../../../executor/tests/guests/reads_in.wat")
             .replace("data.txt", path);
         self.blobs.put(&wat::parse_str(wat).unwrap()).unwrap()
     }

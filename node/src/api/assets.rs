@@ -3,7 +3,7 @@
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 
-/// Embeds files from `node/daemon/src/ui` in the binary, as pairs of file name and content.
+/// Embeds files from `node/src/ui` in the binary, as pairs of file name and content.
 macro_rules! embed_files {
     ($($name:literal),+ $(,)?) => { &[$(($name, include_bytes!(concat!("../ui/", $name)) as &[u8])),+] };
 }

@@ -36,7 +36,7 @@ fn two_thousand_generated_runs_are_undone() {
 /// The log names inodes, so no copy of its run's files can be undone completely.
 #[test]
 fn log_of_release_0_2_0_is_read_completely() {
-    let bytes = include_bytes!("../../../../../tests/upgrade/fixtures/0.2.0-undo.log");
+    let bytes = include_bytes!("../../../../tests/upgrade/fixtures/0.2.0-undo.log");
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join(LOG_NAME), bytes).unwrap();
 

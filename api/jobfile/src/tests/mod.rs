@@ -1,4 +1,4 @@
-//! Tests of the valid and invalid job files in `node/jobfile/tests/jobfiles/`.
+//! Tests of the valid and invalid job files in `api/jobfile/tests/jobfiles/`.
 
 mod definition;
 mod environment;

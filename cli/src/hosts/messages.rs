@@ -10,7 +10,7 @@ use swarm_protocol::Hash;
 
 /// Where `--sudo` puts the root-owned copies of the executable.
 pub(super) const SYSTEM_DIRECTORY: &str = "/usr/local/lib/swarm";
-const APPARMOR_PROFILE: &str = include_str!("../../../../packaging/apparmor-profile");
+const APPARMOR_PROFILE: &str = include_str!("../../../packaging/apparmor-profile");
 pub(super) const APPARMOR_PROFILE_PATH: &str = "/etc/apparmor.d/swarm-added";
 
 #[derive(Debug, Serialize, Deserialize)]
