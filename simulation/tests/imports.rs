@@ -196,6 +196,9 @@ const FORBIDDEN_IN_CLIENTS: [&str; 5] = ["libp2p", "libp2p-core", "ractor", "roc
 /// A node that fetched URLs would let any holder of an API token reach the node's network.
 const FORBIDDEN_IN_DAEMON: [&str; 3] = ["swarm-remote", "oci-client", "object_store"];
 
+/// Dependencies that only enable features of other crates.
+const FEATURE_DEPENDENCIES: [&str; 2] = ["hashbrown", "idna"];
+
 fn metadata() -> Value {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     let output = Command::new(env!("CARGO"))
@@ -272,6 +275,52 @@ fn crates_import_only_what_the_architecture_allows() {
                 "{name} must not depend on {import}"
             );
         }
+    }
+}
+
+#[test]
+fn every_dependency_is_used() {
+    let metadata = metadata();
+    let packages = metadata["packages"].as_array().unwrap().iter();
+    let mut declared = BTreeSet::new();
+    for package in packages.filter(|it| it["source"].is_null()) {
+        let manifest = Path::new(package["manifest_path"].as_str().unwrap());
+        let targets = package["targets"].as_array().unwrap().iter();
+        let roots = targets.map(|it| {
+            Path::new(it["src_path"].as_str().unwrap())
+                .parent()
+                .unwrap()
+        });
+        let files = roots.flat_map(rust_files);
+        let code: String = files.map(|it| fs::read_to_string(it).unwrap()).collect();
+        for dependency in package["dependencies"].as_array().unwrap() {
+            let name = dependency["rename"]
+                .as_str()
+                .or(dependency["name"].as_str())
+                .unwrap();
+            let path = name.replace('-', "_");
+            let uses = [
+                format!("{path}::"),
+                format!("use {path}"),
+                format!("with = \"{path}\""),
+            ];
+            assert!(
+                uses.iter().any(|it| code.contains(it)) || FEATURE_DEPENDENCIES.contains(&name),
+                "{} does not use {name}",
+                manifest.display()
+            );
+            declared.insert(name);
+        }
+    }
+    let (_, shared) = include_str!("../../Cargo.toml")
+        .split_once("[workspace.dependencies]")
+        .unwrap();
+    let lines = shared.lines().take_while(|it| !it.starts_with('['));
+    for (name, _) in lines
+        .filter(|it| !it.starts_with(['#', ' ']))
+        .filter_map(|it| it.split_once(" = "))
+    {
+        assert!(declared.contains(name), "no crate depends on {name}");
     }
 }
 
