@@ -59,22 +59,23 @@ fn fast_node_whose_memory_is_taken_is_not_waited_for() {
 #[test]
 fn second_attempt_goes_elsewhere_if_the_fastest_node_gives_it_back() {
     const MEDIUM: u8 = 2;
-    let (mut cluster, job) = straggler_and_fast_node(|_| ());
-    cluster.speed = NodeSpeed::from_factor(4.0);
-    cluster.add(MEDIUM, BTreeMap::new());
-    cluster.advance(Duration::from_secs(15));
-    let batch = running(&cluster, FAST, job)[0].clone();
-    let tasks = vec![batch.tasks[0].0];
-    cluster.handle(
-        id(FAST),
-        Event::Released {
-            lease: batch.lease,
-            tasks,
-        },
-    );
-    cluster.advance(Duration::from_secs(1));
+    // For some of these jobs, the node that joins last takes over as the arbiter.
+    for nonce in 0..16 {
+        let (mut cluster, job) = straggler_and_fast_node(|spec| spec.nonce = nonce);
+        cluster.speed = NodeSpeed::from_factor(4.0);
+        cluster.add(MEDIUM, BTreeMap::new());
+        cluster.advance(Duration::from_secs(15));
+        // A new arbiter does not know that the attempt was speculative, and offers it once more.
+        for _ in 0..2 {
+            if let Some(batch) = running(&cluster, FAST, job).first() {
+                let (lease, tasks) = (batch.lease, vec![batch.tasks[0].0]);
+                cluster.handle(id(FAST), Event::Released { lease, tasks });
+                cluster.advance(Duration::from_secs(1));
+            }
+        }
 
-    assert_eq!(running_task_count(&cluster, MEDIUM, job), 1);
+        assert_eq!(running_task_count(&cluster, MEDIUM, job), 1);
+    }
 }
 
 #[test]

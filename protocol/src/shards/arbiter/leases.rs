@@ -253,9 +253,8 @@ impl ShardTable {
         let released = lease.tasks.take(tasks);
         let run_time = lease.run_time(cx.now);
         let released_lease = ReleasedLease::new(lease, cx.now);
-        if lease.is_speculative {
-            arbiter.speculation.mark_released(&released);
-        }
+        // After a takeover, either of two attempts may be the speculative one.
+        arbiter.speculation.mark_released(&released);
         if lease.tasks.is_empty() {
             arbiter.leases.remove(&id.number);
         }

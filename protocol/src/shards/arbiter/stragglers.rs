@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A task has at most one speculative attempt, and never on the node that already runs it. It
-//!   gets another only if the worker gave that one back.
+//!   gets another only if a worker gave one of its attempts back.
 //! - A stage that does not allow speculation gets no speculative attempts, and neither do
 //!   volunteers, whose outcomes could race those of trusted nodes.
 //! - The first success is recorded and the other attempt is recalled. Failures are handled in
@@ -47,7 +47,7 @@ const OUTLIER_SAMPLES_MIN: u64 = 3;
 pub(super) struct SpeculativeAttemptTracker {
     /// Tasks that were granted a second time.
     granted: TaskIndexSet,
-    /// Those of `granted` whose speculative attempt was given back.
+    /// Tasks of which an attempt was given back since they were last granted a second time.
     released: TaskIndexSet,
     /// The number of speculative attempts that only the job's concurrency limit prevents.
     pub(super) throttled: u32,
