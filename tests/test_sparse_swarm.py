@@ -36,7 +36,7 @@ def test_job_and_module_are_found(swarm_binary, account, scratch_directory):
         code = example.read_bytes()
         (directory / "hello.wasm").write_bytes(code)
         module = cluster.query("blob", "put", "hello.wasm", "-o", "id").strip()
-        submit("cached", "hello.wasm", "name = worker", "--wait")
+        submit("cached", "hello.wasm", "node = worker", "--wait")
         (directory / "other.wasm").write_bytes(code + b"\0\x02\x01x")
         waiting = submit("waiting", "other.wasm", "label.zone = nowhere")
 
@@ -49,7 +49,9 @@ def test_job_and_module_are_found(swarm_binary, account, scratch_directory):
             has_module = module in cluster.query("blob", "ls", "-o", "id", node=name)
             if has_module and name != "worker":
                 cluster.destroy_node(name)
-        stranger = next(it for it in cluster.running_nodes[::-1] if not is_linked(cluster, it))
+        stranger = next(
+            it for it in cluster.running_nodes[::-1] if not is_linked(cluster, it)
+        )
         cluster.query("blob", "get", module, "found.wasm", node=stranger)
         assert (directory / "found.wasm").read_bytes() == code
 

@@ -49,7 +49,9 @@ class Ray:
 
     def latency(self, count, pause):
         return measure.sample_sequentially(
-            lambda: measure.timed(lambda: self.ray.get(self.noop_task.remote())), count, pause
+            lambda: measure.timed(lambda: self.ray.get(self.noop_task.remote())),
+            count,
+            pause,
         )
 
     def busy(self, ms, count):

@@ -1117,6 +1117,7 @@ pub(super) enum ModuleSubcommand {
     /// task fails
     #[command(after_help = examples!(
         "swarm module run hello.wasm",
+        "swarm module run echo.wasm {.}.out ::: a.txt b.txt",
         "swarm module run echo.wasm --range 0..3 '{{ item }}'",
         "swarm module run echo.wasm --each-line lines.txt --local '{{ item }}'",
     ))]

@@ -328,10 +328,10 @@ mod tests {
 
         [task.main]
         wasm = "dir/My_Tool.wasm"
-        args = ["--x", "y"]
         array = "0..4"
         outputs = ["x.ppm"]
         timeout = "30s"
+        args = ["--x", "y"]
 
         [task.main.stdin]
         file = "a.txt"

@@ -119,6 +119,9 @@ async function checkLaterGenerationIsShown(page) {
   const script = 'test $0 = rotten && { echo bad fruit >&2; exit 1; }; echo $0 > fruit; test $0 = root && printf "rotten\\nripe\\n" > tasks.jsonl; true';
   await openNewJob(page, 'tree', { command: ['sh', '-c', script, '{{ item }}'], each: { items: ['root'] }, dynamic: true }, { max_failures: 1 });
   await page.getByRole('heading', { name: /^tree.*failed$/ }).waitFor();
+  await page.getByRole('region', { name: 'Status explanation' }).getByText('bad fruit').waitFor();
+  await goTo(page, 'jobs');
+  await page.getByRole('link', { name: 'tree', exact: true }).click();
   await page.getByRole('region', { name: 'Selected task' }).getByText('bad fruit').waitFor();
   assert.equal(await downloadFiles(page), 'root\nripe\n');
   await page.getByRole('link', { name: 'Overview' }).click();

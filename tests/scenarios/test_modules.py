@@ -60,7 +60,7 @@ def test_changed_input_is_delivered_and_a_removed_one_stays(machine):
 
 
 def test_declared_inputs_and_outputs_keep_their_places(machine):
-    options = "--include books/a.txt --out b --dir results"
+    options = "--include books/a.txt --out b --get results"
     machine.succeed(f"{RUN} {options} copy /in/a.txt /out/b")
     assert machine.files() == BOOKS | {"results/main/b": "apple\n"}
 
@@ -102,8 +102,8 @@ class TestVolunteers:
 
     def test_only_items_are_sent_and_only_declared_outputs_return(self, machine):
         machine.write({"private.txt": "mine\n"})
-        run = f"{RUN} --volunteers --out copy --dir results"
-        machine.succeed(f"{run} result copy {{}} /out/copy ::: books/a.txt")
+        run = f"{RUN} --volunteers --out copy"
+        machine.succeed(f"{run} --get results result copy {{}} /out/copy ::: books/a.txt")
         assert not machine.path("result.txt").exists()
         assert "apple\n" in machine.files("results").values()
 

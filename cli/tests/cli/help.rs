@@ -223,6 +223,9 @@ fn subcommand_help_starts_with_its_summary() {
 fn every_test_that_the_threat_model_names_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let directories = [
+        "api",
+        "cli",
+        "client",
         "node",
         "protocol",
         "store",
