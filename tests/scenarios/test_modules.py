@@ -103,7 +103,9 @@ class TestVolunteers:
     def test_only_items_are_sent_and_only_declared_outputs_return(self, machine):
         machine.write({"private.txt": "mine\n"})
         run = f"{RUN} --volunteers --out copy"
-        machine.succeed(f"{run} --get results result copy {{}} /out/copy ::: books/a.txt")
+        machine.succeed(
+            f"{run} --get results result copy {{}} /out/copy ::: books/a.txt"
+        )
         assert not machine.path("result.txt").exists()
         assert "apple\n" in machine.files("results").values()
 
