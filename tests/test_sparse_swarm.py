@@ -13,6 +13,8 @@ from tests.harness.paths import REPOSITORY
 FIRST_NODES = [NodeOptions(name, slots=0) for name in ["anna", "ben", "cleo", "cache"]]
 # With the first four, they exceed the 33 nodes of a full mesh.
 NEWCOMERS = [NodeOptions(f"new{it}", slots=0) for it in range(36)]
+# A node also asks random peers, and so may find one module without the DHT.
+MODULE_COUNT = 12
 EMPTY_SECTION = b"\0\x02\x01x"
 JOB = 'name = "waiting"\n[task.greet]\nwasm = "hello.wasm"\n'
 
@@ -25,11 +27,14 @@ def test_job_and_module_are_found(swarm_binary, account, scratch_directory):
         (directory / "hello.wasm").write_bytes(code)
         (directory / "job.toml").write_text(JOB)
         job = json.loads(cluster.query("submit", "job.toml", "-o", "json"))["job"]
-        # No job refers to this module, so no node makes further copies of it.
-        other = code + EMPTY_SECTION
-        (directory / "other.wasm").write_bytes(other)
-        module = cluster.query("blob", "put", "other.wasm", "-o", "id").strip()
-        cluster.query("blob", "get", module, "cached.wasm", node="cache")
+        # No job refers to these modules, so no node makes further copies of them.
+        modules = {}
+        for number in range(MODULE_COUNT):
+            other = code + EMPTY_SECTION * (number + 1)
+            (directory / "other.wasm").write_bytes(other)
+            module = cluster.query("blob", "put", "other.wasm", "-o", "id").strip()
+            cluster.query("blob", "get", module, f"cached{number}", node="cache")
+            modules[module] = other
 
         cluster.add(NEWCOMERS)
         for node in NEWCOMERS:
@@ -37,9 +42,13 @@ def test_job_and_module_are_found(swarm_binary, account, scratch_directory):
             assert json.loads(shown)["name"] == "waiting"
 
         cluster.destroy_node("anna")
-        stranger = next(it.name for it in NEWCOMERS if not has_link(cluster, it.name))
-        cluster.query("blob", "get", module, "found.wasm", node=stranger)
-        assert (directory / "found.wasm").read_bytes() == other
+        strangers = [it.name for it in NEWCOMERS if not has_link(cluster, it.name)]
+        assert strangers
+        for (module, content), stranger in zip(
+            modules.items(), strangers, strict=False
+        ):
+            cluster.query("blob", "get", module, f"{stranger}.wasm", node=stranger)
+            assert (directory / f"{stranger}.wasm").read_bytes() == content
 
 
 def has_link(cluster, node):
