@@ -192,17 +192,19 @@ def test_file_that_is_read_under_a_lock_conflicts_with_its_change(
                 Path("copy").write_text(Path("state").read_text())
 
     (tmp_path / "state").write_text("old")
-    lock, arrivals, start = FORK.Lock(), FORK.SimpleQueue(), FORK.Event()
+    lock, arrivals = FORK.Lock(), FORK.SimpleQueue()
+    may_write, may_read = FORK.Event(), FORK.Event()
     with swarm.Executor() as pool:
         with pool._dispatcher._changed:  # makes both calls one job
-            futures = [
-                pool.submit(work, lock, arrivals, start, it) for it in (True, False)
-            ]
+            writer = pool.submit(work, lock, arrivals, may_write, True)
+            reader = pool.submit(work, lock, arrivals, may_read, False)
         arrivals.get()
         arrivals.get()
-        start.set()
-        errors = [it.exception(DEADLINE_SECONDS) for it in futures]
-    assert [it for it in errors if "state" in str(it)]
+        # A reader that came first would rightly see the old content.
+        may_write.set()
+        writer.result(DEADLINE_SECONDS)
+        may_read.set()
+        assert "state" in str(reader.exception(DEADLINE_SECONDS))
 
 
 def test_map_refuses_a_queue() -> None:
