@@ -3,6 +3,7 @@
 Forty nodes need an optimised binary: pass it with `--swarm`.
 """
 
+import itertools
 import json
 
 import pytest
@@ -13,8 +14,9 @@ from tests.harness.paths import REPOSITORY
 FIRST_NODES = [NodeOptions(name, slots=0) for name in ["anna", "ben", "cleo", "cache"]]
 # With the first four, they exceed the 33 nodes of a full mesh.
 NEWCOMERS = [NodeOptions(f"new{it}", slots=0) for it in range(36)]
-# A node also asks random peers, and so may find one module without the DHT.
+# A node also asks random peers, so a single lookup would often succeed without the DHT.
 MODULE_COUNT = 12
+# Appending it to a module changes only its hash.
 EMPTY_SECTION = b"\0\x02\x01x"
 JOB = 'name = "waiting"\n[task.greet]\nwasm = "hello.wasm"\n'
 
@@ -44,11 +46,10 @@ def test_job_and_module_are_found(swarm_binary, account, scratch_directory):
         cluster.destroy_node("anna")
         strangers = [it.name for it in NEWCOMERS if not has_link(cluster, it.name)]
         assert strangers
-        for (module, content), stranger in zip(
-            modules.items(), strangers, strict=False
-        ):
-            cluster.query("blob", "get", module, f"{stranger}.wasm", node=stranger)
-            assert (directory / f"{stranger}.wasm").read_bytes() == content
+        askers = itertools.cycle(strangers)
+        for module, content in modules.items():
+            cluster.query("blob", "get", "--force", module, "found", node=next(askers))
+            assert (directory / "found").read_bytes() == content
 
 
 def has_link(cluster, node):
