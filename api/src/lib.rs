@@ -3,6 +3,9 @@
 //! The server, the `swarm` command, the Rust SDK and the simulator all use these definitions. Users
 //! of the SDK compile this crate, so it does not depend on the daemon, libp2p, wasmtime or RocksDB.
 //!
+//! These are separate crates rather than features of one, because features are unified across a
+//! workspace and would enforce no boundary.
+//!
 //! See also: the server is the `api` module of `swarm-daemon`.
 
 mod client;

@@ -4,6 +4,10 @@
 //! - Host keys are checked as the user has configured, and no agent, display or port is forwarded.
 //! - A destination is never taken for an option, and never reaches a shell.
 //! - What a login shell prints is not taken for data: `swarm` starts its output with [`GREETING`].
+//!
+//! An ssh library would lack the user's configuration, jump hosts, hardware keys and second
+//! factors. Data travels over standard input and output, because servers often forbid forwarding,
+//! and other users of a host can reach a forwarded port.
 
 use std::fmt;
 use std::io;

@@ -1,5 +1,8 @@
 //! Moves an invitation from `--bootstrap` to the environment. Command lines and systemd units are
 //! world-readable, and a valid invitation would let any local user join the swarm.
+//!
+//! The flag stays, because pasting one line is how machines join. The process executes itself
+//! again, since overwriting its arguments needs unsafe code for each platform.
 
 use std::env;
 use std::ffi::OsStr;

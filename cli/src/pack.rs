@@ -1,4 +1,8 @@
 //! `swarm pack`: builds and uploads an environment for a client that submits jobs over the HTTP API.
+//!
+//! If each SDK packed for itself, equal packages would become different layers. The node cannot
+//! pack either: it may run elsewhere, and a token would give access to its files. The request is a
+//! public interface.
 
 use std::io::{self, Read as _};
 

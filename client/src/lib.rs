@@ -3,6 +3,9 @@
 //!
 //! Invariant: the library knows neither arguments nor terminals. It reaches the user only through
 //! [`frontend::Frontend`].
+//!
+//! The Python SDK reaches it through a helper process. Linked into the package, it would be in the
+//! wheel twice, and a crash would take the user's process with it.
 
 pub mod blocking;
 pub mod cache;

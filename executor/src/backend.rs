@@ -4,6 +4,10 @@
 //! [`TaskDirectories`], calls [`Backend::run`], collects the outputs, and drops the backend.
 //! Processes that outlive a batch (a wasm host, a persistent worker) belong to the caller, and the
 //! backend borrows them.
+//!
+//! A backend gets staged tasks rather than actions, which name their inputs by hash, so it needs no
+//! blob store. It owns no process, because idle workers move between slots with their memory and
+//! GPUs, for which only the runner accounts.
 
 use std::io;
 use std::path::Path;

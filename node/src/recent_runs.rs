@@ -3,6 +3,9 @@
 //! Invariants: consecutive short tasks of one stage are merged into one run, so a million of them
 //! use no more memory than a few long ones. The oldest runs are evicted first, and nothing is
 //! persisted.
+//!
+//! Times are not part of outcomes, which must be equal whichever node ran the task, and storing
+//! them would add a write per task.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

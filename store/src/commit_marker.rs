@@ -13,6 +13,13 @@
 //!
 //! RocksDB syncs MANIFEST appends on its own. The length is read before the batch is written, so
 //! that sync has most likely completed when the marker is updated.
+//!
+//! No recovery mode of RocksDB detects a log that was deleted or cut between two records, and a
+//! node with only some of its records would serve shards whose promises it has lost.
+//!
+//! Two cases go undetected: damage to both the marker and the log, and the truncation of writes
+//! from the last seconds before a power loss. A power loss during a MANIFEST write can cause a
+//! false refusal.
 
 use std::fs::{self, File};
 use std::io;

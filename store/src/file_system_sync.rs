@@ -1,5 +1,5 @@
 //! Syncs a whole file system, which for many small files takes a fraction of the time of syncing
-//! each. See decision 0199.
+//! each. The caller also waits for what other programs have written to that file system.
 //!
 //! Invariant: it is offered only where `syncfs` is as reliable as `fsync`. Network and FUSE file
 //! systems may ignore it, and Linux has reported its errors only since version 5.8.

@@ -12,7 +12,8 @@ use swarm_protocol::Table;
 /// The stored format that this program writes, under `format` in [`Table::Meta`], as 4 bytes,
 /// big-endian. Raise it if an older program could misread the stored data, and document here how
 /// each older format is read. Formats 1 to 3 predate the first release and encode jobs
-/// differently, so they are refused (decision 0145).
+/// differently, so they are refused. Stored jobs cannot be converted: a job's id is the hash of its
+/// encoding, and its submitter has signed the id.
 pub const FORMAT_VERSION: u32 = 4;
 /// The key of the storage format version in [`Table::Meta`].
 pub(crate) const FORMAT_KEY: &[u8] = b"format";

@@ -3,7 +3,10 @@
 //!
 //! Invariant: a copied group is verified like a received one, so a wrong guess costs only time.
 //!
-//! See also: `swarm_transfer` has the algorithms; decision 0225.
+//! A hint from the client about a path's previous hash would not do: a node may have any earlier
+//! version, and results need this too.
+//!
+//! See also: `swarm_transfer` has the algorithms.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

@@ -10,6 +10,9 @@
 //!   wait.
 //! - Batches that need no sync never take the queue's room from those that do.
 //!
+//! Exiting on a full disk would only restart the process on the same disk. While commits wait, the
+//! node sends nothing to its peers, which take over its work.
+//!
 //! See also: [`Store`] describes how the caller must handle a failed commit.
 
 use std::io;

@@ -4,6 +4,9 @@
 //! A skipped test appends the line `NAME: REASON` to the file named by `SWARM_SKIPPED_LOG`, or to
 //! standard error if that variable is unset. `make test` prints the file when it finishes.
 //! `.ci/skip` does the same for scripts.
+//!
+//! Rust's harness cannot skip a test at run time, so it still counts these as passed. `#[ignore]`
+//! would skip them on machines that can run them too.
 
 mod port;
 mod tmpfs;

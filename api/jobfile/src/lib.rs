@@ -12,6 +12,9 @@
 //! validates each task table and loads its files, using `fan_out`, `inputs`, `blobs` and `walk`.
 //! `stages` sorts the stages topologically, and `environment` adds their software and downloads.
 //!
+//! Going through TOML leaves one reader to test and fuzz, and the stored source cannot differ from
+//! what ran. The size limit of a job file therefore applies to a value's TOML form.
+//!
 //! See also: the node signs and submits jobs; `template` is also used when a task runs.
 
 mod blob_sets;

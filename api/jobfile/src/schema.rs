@@ -4,6 +4,9 @@
 //! The JSON Schema determines which TOML types are accepted. After an error, the key keeps its
 //! previous value and the remaining keys are still parsed.
 //!
+//! serde would stop at the first error, and `toml-span` has no schemas and lists all keys again for
+//! each table.
+//!
 //! See also: `keys`, which defines the job file's keys with these combinators.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,7 @@
 //! The JSON log format: one object per line.
+//!
+//! The `json` feature of `tracing-subscriber` would keep control characters in its strings, and
+//! enable further features of `tracing-core` for every dependency.
 
 use std::fmt;
 

@@ -172,7 +172,8 @@ fn capture_environment(
     CapturedEnvironment::capture(EnvironmentRequest {
         variables,
         explicit: &args.env,
-        // With `--on-all`, it would be taken for the name of each machine.
+        // With `--on-all`, it would be taken for the name of each machine. With a network, a task
+        // may use it to connect to this machine.
         sends_host_name: !(args.network || args.on_all),
         working_directory: &shell.working_directory,
     })

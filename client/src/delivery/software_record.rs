@@ -3,6 +3,11 @@
 //!
 //! Invariant: a version never claims an earlier time than the job whose task first used it, since nobody
 //! watched before. Without the record, environments are compared as a whole.
+//!
+//! The client keeps the record, because its node may run on another machine or as another user.
+//! Comparing change times with the earlier submission would miss a directory that was swapped. Of
+//! the dynamic linker's cache, which changes with every library, only the entries that a task has
+//! loaded count.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};

@@ -1,5 +1,9 @@
 //! Recognizes the files that are consistent only together: a database with its journal, and a
 //! repository. A program can change such a file's meaning without writing to it.
+//!
+//! Databases are recognized by the names of their journals, so an unrelated `NAME-journal` beside
+//! `NAME` can cause a false conflict. Other formats with several files, such as LevelDB, are judged
+//! file by file.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

@@ -6,6 +6,9 @@
 //! Only a process inside the namespace can move its counter, and it needs capabilities that the
 //! sandbox lacks. The node has them once it joins the user namespace that it has created; see
 //! `pid_namespaces(7)` and `setns(2)`.
+//!
+//! Sharing the node's namespace would let tasks see and signal other processes. Ids are distinct
+//! only with high probability: there are 4 million, or 32,768 with the `pid_max` of older systems.
 
 use std::fs::{self, File};
 use std::io;

@@ -4,6 +4,9 @@
 //! Invariants:
 //! - A command does not start before the node holds a pidfd for the sandbox's init process.
 //! - No process remains when [`SandboxProcesses::kill_and_wait`] returns.
+//!
+//! `--die-with-parent` is not enough, since a command can undo it where a user's processes may
+//! trace each other. Ubuntu's policy for bubblewrap forbids a second sandbox around the first.
 
 use std::fs::{self, File};
 use std::io::{self, PipeReader, PipeWriter, Read as _, Seek as _, Write as _, pipe};

@@ -7,6 +7,10 @@
 //! - A command has no network unless its task requests it and the node's owner allows it.
 //! - Text from a job reaches bubblewrap only as an operand of a known option, or after `--`. The
 //!   source of every mount is chosen by the node or its owner.
+//!
+//! A command with a network shares the host's, including its loopback services. A namespace of its
+//! own would need `pasta` or `slirp4netns` on every machine and a process per attempt, and is
+//! slower.
 
 use std::fs;
 use std::io;

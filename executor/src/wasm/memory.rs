@@ -10,6 +10,10 @@
 //! touched counts as dirty, including pages that are swapped out or being migrated, which
 //! wasmtime's own use of the call treats as clean (bytecodealliance/wasmtime 14357). If the call is
 //! unavailable, the whole memory is remapped.
+//!
+//! Setting up memory dominates the cost of a short task. With wasmtime's pooling allocator, bare
+//! calls were three to six times slower. The price is 4 GiB of address space per thread, and a copy
+//! of the data segments for each instance.
 #![expect(unsafe_code, reason = "manages memory mappings with system calls")]
 
 use std::cell::RefCell;

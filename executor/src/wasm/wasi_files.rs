@@ -7,6 +7,9 @@
 //!   order in which the guest sees files.
 //! - A guest is aborted if the disk cannot store what it writes. It never sees that error, because
 //!   it could ignore it and succeed with incomplete files.
+//!
+//! A task's working directory is separate from `/in` and `/out`. Inputs are hard links to blobs, so
+//! one writable directory for everything would need an overlay file system or copies.
 
 use std::future::Future;
 

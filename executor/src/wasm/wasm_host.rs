@@ -4,7 +4,7 @@
 //!
 //! Invariants: one task runs at a time, and no other task is held up by one that turns out to be
 //! slow. The process exits when the socket closes or a task times out. Timeouts are not checked in
-//! the compiled code, because that would slow it down, by a quarter for CPython (decision 0090).
+//! the compiled code, because that would slow it down, by a quarter for CPython.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};

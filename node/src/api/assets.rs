@@ -1,4 +1,8 @@
 //! The dashboard's static files, embedded in the binary and served without a token.
+//!
+//! They are served as written, without a framework or bundler, which would need Node.js for every
+//! build or generated code in the repository. There are no HTML templates either, in which one
+//! missing escape would execute a task's output.
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};

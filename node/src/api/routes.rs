@@ -1,6 +1,10 @@
 //! A router builder that generates the OpenAPI document from the handlers' types.
 //!
 //! Invariant: every route has a description, and the description matches its handler's types.
+//!
+//! Libraries such as `aide` and `utoipa` need their own router or an annotation on each handler.
+//! What types cannot express, such as the media type of a stream, is written next to the route and
+//! checked only by tests.
 
 use std::future::Future;
 

@@ -4,6 +4,9 @@
 //! - A node is paused from its first event on if a rule or an earlier `swarm pause` says so.
 //! - `swarm resume` ends only a user's pause; the rules still apply.
 //!
+//! Activity at the keyboard is not detected, because there is no portable way. `--only-when` can
+//! test for it.
+//!
 //! See also: `swarm_protocol` decides what becomes of the tasks, and `runner` freezes them.
 
 mod hours;

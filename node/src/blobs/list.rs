@@ -5,6 +5,9 @@
 //! whole elements. Only the position and the hash of each page stay in memory.
 //!
 //! Invariant: a page is decoded only if it has the bytes that it had when the blob was verified.
+//!
+//! A decoded element takes over 500 bytes, so a million items would exhaust a small node. One blob
+//! per shard would also save transfers, but would change the format of jobs for every client.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -5,6 +5,10 @@
 //! - nothing is done for a task that succeeds: lines are per job, stage, lease or failed attempt;
 //! - no line contains a task's arguments, variables or output, which may hold secrets.
 //!
+//! Logging the effects keeps `tracing` out of the core. The stored events would not do, since they
+//! merge ranges of tasks and have no reasons. Only a job's replicas log its failed attempts and its
+//! result.
+//!
 //! See also: the subscriber of the `swarm` command limits the rate of lines and replaces control
 //! characters.
 

@@ -1,7 +1,8 @@
 //! Announces in the Kademlia DHT which nodes are the replicas of a job, and finds a job there.
 //!
 //! Replicas are computed from the member list, so after many nodes have joined, the nearest ones may not
-//! have the job yet. A provider record has only the job's id (decision 0127).
+//! have the job yet. A provider record has only the job's id, since a copy of the job in the DHT
+//! would keep its variables readable after it has expired.
 
 use std::collections::HashSet;
 use std::time::Duration;

@@ -4,6 +4,10 @@
 //! Invariant: a partial retry keeps a result only if the task's item is unchanged, and the results
 //! of all its dependencies are kept too. Other changes are reported.
 //!
+//! Action keys are not compared, since they cover the program: correcting a script that failed on
+//! three items would rerun all of them. Results of the older script therefore stay beside the new
+//! ones.
+//!
 //! See also: `reuse` matches the tasks of the two jobs.
 
 use std::collections::BTreeSet;

@@ -11,6 +11,10 @@
 //!   that has the key can respond.
 //! - Both clones agree on which one is older.
 //!
+//! Only a proof of the key counts. A third node's report could make any machine discard its key,
+//! and two instance ids also appear when a node restarts before its old connection is found dead.
+//! Clones go undetected if no third node knows both and neither has the other's address.
+//!
 //! See also: `transport` encrypts the exchange; the CLI's `start` decides what the younger clone
 //! does.
 

@@ -3,6 +3,9 @@
 //!
 //! Invariants: `kad` receives only events of connections on which it has a handler.
 //!
+//! A volunteer's connection has no handler, because libp2p can filter writes but not reads.
+//! Volunteers fetch blobs from the nodes that their leases name.
+//!
 //! See also: `records` stores the DHT's records; `queries` runs lookups.
 
 use std::collections::HashSet;

@@ -8,6 +8,9 @@
 //!   [`HANDSHAKE_TIMEOUT`]. Beyond that, handshakes from the IP address with the most are dropped
 //!   first, so one silent host cannot lock out others.
 //!
+//! One address may use all handshakes. With a lower limit per address, many nodes behind one
+//! address that reconnect together evict each other before any handshake finishes.
+//!
 //! See also: `links` handles established connections.
 
 use std::collections::HashMap;

@@ -3,6 +3,9 @@
 //! Invariant: `ssh` runs only for a destination that this node's owner has recorded. The address
 //! that selects this transport names no host, so a peer cannot supply one.
 //!
+//! Such a link needs a login without a password, and lasts only while the node that dialled it
+//! runs.
+//!
 //! See also: `transport` encrypts these connections and admits their peers like any other.
 
 use std::collections::BTreeMap;

@@ -43,7 +43,7 @@ use super::ssh::{SSH_DIAL_TIMEOUT, SshRoutes, SshTransport};
 
 /// The protocol name for Noise followed by the admission handshake. Other libp2p programs are
 /// rejected before any key exchange. Versions 1 and 2 were those of development builds, whose
-/// protocol versions mean something else (decision 0145).
+/// protocol versions mean something else.
 const NOISE_PROTOCOL: &str = "/swarm/noise/3";
 /// The read buffer size of each connection: slightly more than one encrypted frame.
 const READ_BYTES: usize = 128 << 10;

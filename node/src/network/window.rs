@@ -4,13 +4,20 @@
 //! Blobs and control messages share one connection, and a message waits for everything written
 //! before it. The sender therefore puts probes on the control stream, which the peer echoes. An
 //! echo shows that the data before its probe has arrived, and how long a control message takes. The
-//! window adapts to that delay, as in FAST TCP (Jin, Wei, Low, 2004). See decision 0133.
+//! window adapts to that delay, as in FAST TCP (Jin, Wei, Low, 2004).
 //!
 //! Invariants:
 //! - The window is between [`WINDOW_BYTES_MIN`] and [`WINDOW_BYTES_MAX`].
 //! - Uploads are served in FIFO order.
 //! - Uploads never wait on a peer that has never echoed, such as one running an older version, or
 //!   on a closed link.
+//!
+//! A second connection for blobs would need its own hole punch or relay circuit, and would still
+//! fill the router's queue. `TCP_NOTSENT_LOWAT` limits only the socket's queue, not those in Yamux,
+//! relays and routers.
+//!
+//! The window yields to other programs that keep a queue full. The minimum round-trip time is kept
+//! for the life of a link, so uploads are slow after the route has become much longer.
 //!
 //! See also: `link` sends probes and echoes; `blobs::limits` enforces user-configured bandwidth
 //! limits.

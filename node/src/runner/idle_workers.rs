@@ -7,6 +7,9 @@
 //!   worker is evicted.
 //! - At most one idle worker per slot has a workspace, except on a node with very few slots.
 //!
+//! A worker keeps its reservation while idle, because it keeps its memory and the model on its GPU.
+//! Two jobs that compete for one GPU therefore reload their models at every change of lease.
+//!
 //! See also: `reservations` makes reservations; `swarm_executor` starts and suspends workers.
 
 use std::collections::BTreeMap;

@@ -3,6 +3,9 @@
 //! Invariant: running tasks, compilations and idle persistent workers together use no more slots,
 //! memory and generic resources than the node offers. Requests are served in FIFO order, so that a
 //! task that needs many slots does not starve.
+//!
+//! A task reserves its memory from one pool for its whole run, whatever it uses. Only root or a
+//! delegated service could create a cgroup for all tasks together.
 
 use std::collections::BTreeMap;
 use std::io;

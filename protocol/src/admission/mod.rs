@@ -41,7 +41,9 @@
 //! [`Event::UndoRemoval`](crate::Event::UndoRemoval) and [`Event::Close`](crate::Event::Close).
 //!
 //! A new data directory is closed, unless [`ProtocolCoreConfig::open`](crate::ProtocolCoreConfig)
-//! is set. Once there is a statement, that setting changes nothing.
+//! is set. The lack of an invitation does not imply that: a node that waits for its first peer
+//! would admit anyone, and bring them into that peer's swarm. Once there is a statement, the
+//! setting changes nothing.
 //! [`ProtocolCoreConfig::code`](crate::ProtocolCoreConfig) is the invitation with which the node is
 //! started, at every start. Everything is stored in [`Table::Roster`].
 //!

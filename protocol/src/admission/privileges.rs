@@ -1,5 +1,8 @@
 //! Which nodes may hold secrets, or run tasks without a sandbox. Either gives anyone who can submit a
 //! job what belongs to the node's owner, so all submitters must be the owner's machines.
+//!
+//! There is no role for outsiders who may only submit jobs, since their native code cannot be run
+//! safely. A machine that only submits is a trusted node with `--slots 0`.
 
 use super::NodeAdmissionState;
 

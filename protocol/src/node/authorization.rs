@@ -7,6 +7,12 @@
 //! - A temporary node stores nothing for the swarm either, and cannot change the roster.
 //! - An unknown node has no permissions.
 //!
+//! Messages are checked here, before any handler sees them, because a check in each handler could
+//! be forgotten. A volunteer cannot send a new kind of message until it is allowed here.
+//!
+//! A forwarded job is judged by the role of its sender, not of its submitter, so an acknowledged
+//! job survives the removal of the machine that submitted it.
+//!
 //! See also: `admission` assigns roles; `membership` restricts replicas to trusted nodes.
 
 use super::Node;

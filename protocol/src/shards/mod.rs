@@ -4,7 +4,8 @@
 //! Both are implemented as methods of [`ShardTable`], each with its own fields.
 //!
 //! Invariants: idle shards, of which there may be thousands, are checked round-robin a few at a
-//! time (decision 0022).
+//! time, so that the cost of a heartbeat does not grow with the queue. A timeout in such a shard
+//! can therefore fire one round late: about a second per thousand shards.
 //!
 //! See also: `swarm::placement` selects a shard's replicas.
 

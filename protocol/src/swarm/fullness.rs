@@ -4,6 +4,10 @@
 //! Invariants: a full node is a replica only if all possible replicas are full. What it already
 //! holds still counts, and it still answers queries.
 //!
+//! A full node leaves the ring, so every rule about copies treats it as absent. Ranking it last
+//! would not help a swarm of three, and a refusal for each job, shard and blob would need stand-ins
+//! in each of those protocols.
+//!
 //! See also: `jobs::capacity` and `blobs::holds` measure the two resources.
 
 use super::context::NodeContext;

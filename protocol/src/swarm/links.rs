@@ -12,6 +12,9 @@
 //!   age.
 //! - A link is closed when neither end wants it.
 //!
+//! The heartbeat is also the timer for all work that nobody waits for, such as acknowledgements and
+//! progress, because each wakeup takes 50 to 200 µs of CPU time from the tasks.
+//!
 //! See also: the daemon's `network` owns the sockets; `membership` does failure detection.
 
 use core::time::Duration;

@@ -5,6 +5,13 @@
 //! SHA-256 keys), computed as in libp2p so that a DHT query finds the same nodes. Their order, and
 //! thus the arbiter, is chosen by rendezvous hashing (Thaler and Ravishankar, 1998), because XOR
 //! distance alone skews the load threefold at 100 nodes.
+//!
+//! A member counts from its first contact, without damping. Otherwise a job that is submitted just
+//! after the nodes have started would have the submitter as its only replica.
+//!
+//! Members that can reach all others take precedence. With two networks behind NAT and one public
+//! machine, all nodes then agree on the arbiter, and every result reaches both networks. If no
+//! member reaches all others, each side works on its own, as in a partition.
 
 use std::collections::BTreeSet;
 

@@ -4,8 +4,6 @@
 //! Invariant: [`CheckpointSet::join`] is commutative, associative and idempotent.
 //!
 //! See also: `blobs::checkpoints` replicates and releases them; `arbiter::checkpoints` records them.
-//!
-//! Source: decision 0184.
 
 use core::cmp::Reverse;
 

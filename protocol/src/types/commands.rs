@@ -3,6 +3,11 @@
 //!
 //! A node advertises each command as a label, so ordinary placement constraints apply.
 //!
+//! An allowlist of programs is no security boundary, since almost any program can start another.
+//! The sandbox is.
+//!
+//! Commands are on by default only on the trusted nodes of a closed swarm, which have one owner.
+//!
 //! See also: `lattice` selects the recorded outcome of a command; the daemon's `runner` runs
 //! commands.
 

@@ -3,8 +3,9 @@
 //! Invariants:
 //! - `join` is commutative, associative and idempotent (property tests in `tests/lattice.rs`), so
 //!   replicas that have merged the same facts are equal, regardless of order and repetition.
-//! - `Done ⊐ Exhausted ⊐ Cancelled`: cancellation never hides the outcome of a task that ran
-//!   (decision 0013).
+//! - `Done ⊐ Exhausted ⊐ Cancelled`: cancellation never hides the outcome of a task that ran, so a
+//!   cancellation that races with the last failure cannot change a result that a user has seen. A
+//!   cancelled task may still turn out to have finished on the other side of a partition.
 //!
 //! See also: `arbiter` manages leases, which are not part of this replicated state.
 //!

@@ -9,6 +9,10 @@
 //! - Names have no owner: any node may publish or yank a version, since the original publisher may
 //!   be gone.
 //!
+//! Two partitioned nodes may publish different modules under one version. Both are shown until a
+//! newer version is published. Timestamps do not decide, since clocks differ and a job file could
+//! then mean other bytes from one day to the next.
+//!
 //! See also: `publishing` replicates the facts; `swarm-jobfile` resolves references such as
 //! `NAME@1`.
 

@@ -4,6 +4,11 @@
 //! outcome has these blobs as ordinary outputs below a reserved directory, so the core replicates,
 //! repairs and releases them without knowing what they contain.
 //!
+//! A new field in the outcome would be dropped by an older replica, and one blob per file would
+//! make every holder sync and track each file. The price is that reading one file on a node fetches
+//! its whole pack. Jobs with volunteers have no packs, because an arbiter cannot check what is in
+//! one.
+//!
 //! See also: the daemon's `runner::outputs` writes packs, and `runner::stage::packs` unpacks them.
 
 use serde::{Deserialize, Serialize};

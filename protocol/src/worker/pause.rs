@@ -5,10 +5,12 @@
 //! - A frozen task is thawed only after an arbiter has granted it again.
 //! - Frozen time is not run time.
 //!
+//! A pause may last seconds or days. Keeping the leases would stall a job, and stopping the tasks
+//! would discard hours of work. Thawing at once could run two attempts of a task with side effects
+//! together. A frozen task keeps its memory and its slot.
+//!
 //! See also: the arbiter's `resumption` answers the offer of frozen tasks like that of a worker
 //! which returns after a gap.
-//!
-//! Source: decision 0182.
 
 use super::{HeldLease, Worker};
 use crate::jobs::JobTable;

@@ -5,6 +5,9 @@
 //! - A batch has at most a few times as many tasks as were measured, in case the first ones were
 //!   unusually short.
 //!
+//! With one rate per node, a worker that had run tasks of 1 ms would take many tasks of 1 s, and
+//! hold them while other nodes are idle.
+//!
 //! See also: `worker` decides when to request work; `arbiter` decides how much to grant.
 
 use core::time::Duration;

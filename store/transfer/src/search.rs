@@ -5,6 +5,9 @@
 //!
 //! Invariant: whatever the anchors are, the base is searched once, and there are at most three
 //! candidates for each group.
+//!
+//! An edit costs its whole group, where rsync would send less. Content-defined chunks would be
+//! finer, but would need a second kind of download, without proofs, resumption or several sources.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Seek, SeekFrom};

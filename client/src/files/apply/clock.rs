@@ -2,6 +2,9 @@
 //!
 //! Archives, build logs and indexes record those times, so they are translated only if no local run could
 //! have had them.
+//!
+//! The offset of a node's clock is not measured, since the node may be gone when a detached job is
+//! delivered.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,8 @@
 //! Notices that a file which a task has read was edited meanwhile, so that its result is outdated.
+//!
+//! The result is delivered with a warning: a local run gives the same one if all tasks start at
+//! once, and a repetition would lose the same race. A file that appears after the submission gets
+//! no warning.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

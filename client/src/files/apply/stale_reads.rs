@@ -3,6 +3,9 @@
 //! Tasks that merely read such a file would race locally too. But one that takes a lock relies on
 //! seeing the others' changes, and so does one that removes a file: two that each remove a file because
 //! the other's is equal would leave no copy. That anomaly of snapshot isolation is known as write skew.
+//!
+//! Not every lock counts, since each SQLite query takes some. Tasks that coordinate without a lock,
+//! through `mkdir` or a test for a file, all succeed.
 
 use swarm_protocol::workspace::{AccessKinds, FileChangeKind, WorkspacePath};
 

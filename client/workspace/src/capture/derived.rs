@@ -4,6 +4,10 @@
 //! of bounds names nothing, so a task that uses it is treated like a script that does.
 //!
 //! Invariant: only the user's own text takes a derived word out of a project that contains the items.
+//!
+//! Such words are evaluated at all so that `../labels/${f%.jpg}.txt` costs no question and no
+//! second attempt. With items outside the project, or `..` in the line, one can still reach other
+//! files.
 
 use std::collections::HashSet;
 use std::ffi::OsString;

@@ -1,4 +1,6 @@
-//! Notes the order in which the submitter's file system lists each directory (decision 0218).
+//! Notes the order in which the submitter's file system lists each directory.
+//!
+//! `find`, `tar` and `os.listdir` pass that order on, so a node's tracer reproduces it.
 
 use std::collections::HashSet;
 

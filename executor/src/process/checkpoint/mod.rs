@@ -10,7 +10,9 @@
 //! `trigger` decides when to take a snapshot, `directories` finds the changes of a one-shot command,
 //! and `snapshot` writes and restores them. A workspace finds its changes itself.
 //!
-//! Source: decision 0184.
+//! Snapshots of memory, as with CRIU, need root and do not move between unlike machines. A snapshot
+//! has everything that the task has written, and not only the named path, or a restarted task would
+//! lose what it has appended so far. Each one is a full copy.
 
 mod directories;
 mod snapshot;

@@ -7,7 +7,11 @@
 //! Invariant: an entry's position depends only on its name. So any snapshot that is no older than a
 //! listing can continue it, and returns each entry once.
 //!
-//! Source: decision 0218.
+//! Creating the files in that order would not help, since ext4 lists by a hash with a random seed.
+//! Reordering the kernel's answer works only if a directory fits in one call.
+//!
+//! A directory that a task creates has the node's order. So have all directories under
+//! `--no-trace`, before Linux 5.6, and for programs that are 32-bit or use the older `getdents`.
 
 use std::collections::HashMap;
 use std::io;

@@ -4,7 +4,9 @@
 //! placeholder is a hole that `du` would take for empty. So the tracer corrects the result of the
 //! call.
 //!
-//! Source: decision 0210.
+//! `fstat` is corrected too, although it follows nearly every `open`, because programs such as git
+//! compare its result with that of `stat`. Hard links have the right count but remain separate
+//! files, and a placeholder's block count ignores holes and compression.
 
 use std::io;
 use std::mem::offset_of;

@@ -1,5 +1,8 @@
 //! Selects the part of a task's accesses that its submitter needs: the paths that it may have
 //! missed, and the files whose content it has used.
+//!
+//! A path in `~/.cache` is no miss if the task has rebuilt it. Otherwise it is judged like any
+//! other, since people also keep models and data sets there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

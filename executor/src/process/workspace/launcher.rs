@@ -1,4 +1,8 @@
 //! The scripts that run a job's command lines in its sandbox, and the requests that they read.
+//!
+//! They are scripts because bash is required anyway, whereas a compiled launcher would have to be
+//! mounted. The attempts of `--retries`, and all commands of `-j1`, run here as one task, so that
+//! each sees the files of the earlier ones, as in a local run.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;

@@ -8,7 +8,9 @@
 //! `tasks` computes keys, `matching` compares them, and `explanation` describes the misses. `retry`
 //! uses the same code with a weaker key. `workspace` handles the stages without declared inputs.
 //!
-//! Source: decision 0183.
+//! Keys are recomputed from specs and item lists, and never stored. A swarm-wide cache by key would
+//! cost a message per task, need its own replication and expiry, and have no earlier job with which
+//! to explain a miss.
 
 mod explanation;
 mod matching;

@@ -3,6 +3,9 @@
 //!
 //! Invariant: the request of a slot that died is queued again only after the slot's processes are
 //! gone and its tasks are back in the lease.
+//!
+//! Interrupted tasks are not reported as lost at once, which would count towards `retry.lost_max`
+//! although this node can still run them. They run again with the same attempt number.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,5 +1,10 @@
 //! Prepares a stage whose program is a native process, and configures the process backend for its
 //! tasks.
+//!
+//! Memory use is rarely known in advance, so the reservation of a command without
+//! `resources.memory` grows with its use. If the rest is taken, the command restarts on this node
+//! with a larger one, which costs no attempt. Each node learns the size for itself: sharing it
+//! would save one run per node, but it would have to be stored and merged.
 
 use std::path::Path;
 use std::sync::Arc;

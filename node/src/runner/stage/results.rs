@@ -171,8 +171,7 @@ impl PreparedStage {
             // A full disk is not the task's fault, and another node may have free space.
             _ if is_short_of_space => AttemptStatus::Lost,
             // Report an invalid task as failed, not as rejected by this node: a rejected task would
-            // be retried on every node, and each of them would then avoid the stage's other tasks
-            // (decision 0095).
+            // be retried on every node, and each of them would then avoid the stage's other tasks.
             error if error.is_invalid_task() => {
                 AttemptStatus::InvalidTask(format_error_chain(error))
             }

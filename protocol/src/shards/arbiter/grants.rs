@@ -3,6 +3,13 @@
 //! Invariants: tasks are granted only in the `Granting` phase, only while their job may run, and
 //! only to eligible nodes.
 //!
+//! A batch lasts up to a second while plenty of work remains, since requests are most of a node's
+//! overhead for short tasks. That does not delay a new job, to which workers yield their unstarted
+//! tasks.
+//!
+//! A worker reports the generic resources that it uses, and gets only the long tasks that fit in
+//! the rest. Tasks that waited on it for a GPU would be withheld from nodes with idle ones.
+//!
 //! See also: `claim_queue` orders the shards; `claims` decides eligibility; `concurrency` enforces
 //! a job's concurrency limit; `holding` keeps tasks for faster workers; `leases` tracks granted tasks.
 
@@ -129,7 +136,8 @@ impl LocalShardReplica {
     }
 
     /// Whether the task has used up its retries for lost workers, which it may have crashed, so
-    /// that losing one more worker would fail it permanently.
+    /// that losing one more worker would fail it permanently. Such a task gets a lease of its own,
+    /// and an arbiter never places two on one node, so that the next crash fails only that task.
     fn is_on_last_attempt(&self, task: u32) -> bool {
         let lost = self
             .state()

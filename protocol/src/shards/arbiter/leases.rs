@@ -7,6 +7,10 @@
 //! - While bytes keep arriving from the worker, its lease is extended and an expiry is not charged.
 //! - Time during which this node is stalled does not count towards a lease's expiry.
 //!
+//! The charge comes first and the refund later, because a task that crashes its nodes would crash
+//! them all before any was known to be dead. Longer leases would also ride out stalls and outages,
+//! but would delay the recovery from every real failure.
+//!
 //! See also: `worker` holds leases; `stragglers` and `resumption` create a second lease for a task;
 //! `volunteers` restricts the leases of untrusted nodes.
 

@@ -5,6 +5,14 @@
 //! - A failed attempt is charged to the task's retry budget at most once.
 //! - A failure does not end a task while a trusted node holds a lease on another attempt of it.
 //!
+//! A speculative attempt that runs out of memory on a small machine must not stop the healthy one.
+//! If the retry budget does not cover such a failure, it is not recorded, and the other attempt
+//! decides.
+//!
+//! A node that cannot start a task fails at once, so it is always free and would use up every
+//! task's retries. Its first rejection of a task is therefore free, and the stage avoids it for a
+//! while.
+//!
 //! See also: `group_commit` buffers the outcomes; `records` persists and replicates them;
 //! `fallback` excuses failures in shipped environments.
 

@@ -8,10 +8,12 @@
 //!   worker known to be alive.
 //! - A repeated offer gets the same response.
 //!
+//! Both attempts continue where that is allowed, because the newer one may be on a faster machine,
+//! and the returning worker may disconnect again. Run time is only a proxy for progress: it
+//! includes fetching inputs and waiting for a slot.
+//!
 //! See also: `worker` makes the offer; `volunteers` handles offers from volunteers, whose reported
 //! run time is not trusted.
-//!
-//! Source: decision 0137.
 
 use core::time::Duration;
 use std::collections::BTreeMap;

@@ -7,6 +7,9 @@
 //! - A message that needs paged-out facts is queued until they are read, then handled normally.
 //!   Beyond [`WAITING_MAX`] queued messages, further ones are dropped and their senders retry.
 //!
+//! The summary has counts, a digest, and blob hashes with their holders. That is enough to compare
+//! replicas, report progress and collect garbage without a read.
+//!
 //! See also: `storage` defines the keys; the caller performs the reads
 //! ([`Effects::read`](crate::Effects::read)).
 

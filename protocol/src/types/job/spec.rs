@@ -4,6 +4,9 @@
 //! For every [`SignedJob`] built by this module, the spec satisfies the limits below, the id is the
 //! hash of the bytes, and the signature is the submitter's.
 //!
+//! Every node that knows a job keeps its spec in memory, so the spec names one blob that lists all
+//! the others. Ten thousand hashes would not fit in it.
+//!
 //! See also: `swarm-jobfile` parses `job.toml` and renders templates.
 
 use ed25519_dalek::SigningKey;

@@ -1,4 +1,8 @@
-"""The handle of a `swarm.map`, which collects the results of its job in the background."""
+"""The handle of a `swarm.map`, which collects the results of its job in the background.
+
+A job ends with its process unless it is detached, but runs on if a signal other than SIGINT
+kills that. A lease that the caller renews would also cancel the jobs of a laptop that sleeps.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Invariant: a node is in its own session, so Ctrl-C does not reach it, and it is killed when
 this process ends in any way.
+
+A watchdog kills it when a pipe closes, since `PR_SET_PDEATHSIG` exists only on Linux and
+follows a thread.
 """
 
 from __future__ import annotations

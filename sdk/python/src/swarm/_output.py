@@ -3,6 +3,10 @@
 Invariants:
 - Output is passed on in whole lines, from one attempt at a time. A note marks a change of attempt.
 - Standard output that no person is watching gets only the accepted attempt.
+
+The client library has the same rule for attempts, in `printing`. It cannot do this work: what
+is shown depends on a task's pickled report, and goes to the caller's `sys.stdout`, warnings and
+loggers.
 """
 
 from __future__ import annotations

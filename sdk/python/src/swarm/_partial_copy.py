@@ -2,6 +2,9 @@
 
 Only containers and the user's own classes are taken apart. An object of a library is copied
 whole or not at all, since it may not work without any of its parts.
+
+Failing at submission would be needless, since most calls never use the open file in their
+`args`. What a program has done to an unpicklable object does not reach its calls.
 """
 
 from __future__ import annotations

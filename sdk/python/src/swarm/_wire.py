@@ -26,7 +26,8 @@ from ._log_fields import decode_field
 FORMAT_VERSION = "5"
 # A pickle or buffer of at least this size is a blob of its own.
 BLOB_BYTES_MIN = 64 << 10
-# The variable that identifies the calling process. It is set in every worker.
+# The variable that identifies the calling process. It is set in every worker. Jobs share a worker
+# only if their variables are equal, so a script never sees the state that its previous run left.
 CALLER_VARIABLE = "PYTHON_CALLER_ID"
 # The variable that is set if the worker runs on the node's own Python. Its value is a JSON
 # object with the version of each package that could not be shipped.

@@ -4,6 +4,11 @@
 //! Invariant: a moved file loses its former name in the rename that gives it the new one. With both
 //! names after an interruption, the user would take one for a copy, and overwrite both. Its temporary
 //! link only stands in if another file has taken the former name, as in a swap.
+//!
+//! No call destroys what is at one of the user's paths, because an editor may save between a check
+//! and the next call, and no lock keeps it out. The file is exchanged or renamed away, examined,
+//! and put back if it is not the expected one. Without `RENAME_EXCHANGE`, a replacement still has
+//! that race.
 
 use std::collections::HashMap;
 use std::io;

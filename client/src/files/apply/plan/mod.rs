@@ -6,6 +6,9 @@
 //! - A result that renames or links the user's files, or changes a database's journal, is planned whole
 //!   or not at all.
 //!
+//! A new name is judged together with the task's other changes, so applying only some of them could
+//! leave two names on one inode, or an excluded file without its ignore file.
+//!
 //! Elsewhere: `directories` finds a place for each file, `files` plans writes and appends, and `links`
 //! plans new names.
 

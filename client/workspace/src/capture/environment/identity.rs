@@ -1,6 +1,10 @@
 //! The user, group and umask of this process, and the name and accounts of its machine.
 //!
 //! Names come from the C library, since `/etc/passwd` lacks the users of a directory service.
+//!
+//! Tasks get the host name and accounts, because scripts act on them, and every shell calls
+//! `uname`, so a warning could not tell who uses the answer. The accounts of a directory service
+//! are not listed, which can take minutes.
 
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::mem::MaybeUninit;

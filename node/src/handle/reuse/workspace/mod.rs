@@ -4,7 +4,11 @@
 //! archive of an earlier task has its access log. `matching` pairs the tasks,
 //! `archives` reads those, and `comparison` compares their files.
 //!
-//! Source: decisions 0185 and 0191.
+//! A key over the whole workspace would never match, since that has the other items and the results
+//! of the earlier run. The order of a listing is not compared: on many file systems it changes with
+//! each save.
+//!
+//! Source: decision 0191.
 
 mod archives;
 mod comparison;

@@ -2,6 +2,9 @@
 
 Invariant: this process runs no user code. A call that crashes or times out therefore fails
 alone, and a new child continues with the next.
+
+A timer signal could not interrupt native code, and one task per call would cost 4 ms each. The
+memory limit still ends the whole sandbox.
 """
 
 from __future__ import annotations
