@@ -1,24 +1,15 @@
 //! Shell completions (`swarm completions`) and man pages (`swarm man`).
 
-use std::ffi::OsStr;
-use std::time::Duration;
-
 use clap::CommandFactory;
 use clap_complete::env::{CompleteEnv, Shells};
-use clap_complete::{ArgValueCompleter, CompletionCandidate};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
-use swarm_jobfile::text::expand_tilde;
+use swarm_api::{ApiError, ErrorCode};
 
-use super::args::{self, Cli, GlobalArgs};
-use super::node::local_node_dir;
+use super::args::{self};
 use super::output::print_bytes;
+use crate::parser::Cli;
 
 /// The environment variable that the completion script sets when it invokes this program.
 const COMPLETION_VARIABLE: &str = "SWARM_COMPLETE";
-/// Timeout for fetching job ids to complete. Short, because the user's shell is blocked meanwhile.
-const JOB_IDS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of job ids offered as completions.
-const CANDIDATES_MAX: usize = 100;
 
 /// If a shell invoked this process for completions, prints them and exits. Otherwise returns
 /// immediately.
@@ -46,42 +37,6 @@ pub(super) fn completions(args: &args::CompletionsArgs) -> Result<(), ApiError> 
         )
     })?;
     print_bytes(&script)
-}
-
-/// Returns a completer for job ids, which it fetches from the node.
-pub(super) fn complete_jobs() -> ArgValueCompleter {
-    ArgValueCompleter::new(|prefix: &OsStr| {
-        let prefix = prefix.to_string_lossy().into_owned();
-        let mut ids = fetch_job_ids().unwrap_or_default();
-        ids.push("@last".to_owned());
-        let matching = ids.into_iter().filter(|id| id.starts_with(&prefix));
-        matching
-            .take(CANDIDATES_MAX)
-            .map(CompletionCandidate::new)
-            .collect()
-    })
-}
-
-/// Fetches the ids of all jobs from the node, or returns `None` on an error or timeout.
-fn fetch_job_ids() -> Option<Vec<String>> {
-    let node = std::env::var_os("SWARM_NODE").map(|dir| expand_tilde(dir.into()));
-    let global = GlobalArgs {
-        node,
-        ..GlobalArgs::default()
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .ok()?;
-    runtime.block_on(async {
-        // Completion must not ask for a password.
-        let client = RemoteNodeClient::new(&local_node_dir(&global).ok()?);
-        let jobs = tokio::time::timeout(JOB_IDS_TIMEOUT, client.jobs())
-            .await
-            .ok()?
-            .ok()?;
-        Some(jobs.items.into_iter().map(|job| job.id).collect())
-    })
 }
 
 /// Runs `swarm man`.

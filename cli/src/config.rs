@@ -11,9 +11,10 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_jobfile::text::{self, expand_tilde};
 use toml::{Table, Value};
 
-use super::args::{self, Cli, CliSubcommand};
+use super::args::{self};
 use super::complete::handle_completion_request;
 use super::run::parse_command_line;
+use crate::parser::{Cli, CliSubcommand};
 
 /// Default path of the configuration file, relative to the user's configuration directory.
 const DEFAULT_CONFIG_PATH: &str = "swarm/config.toml";

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use clap::builder::StyledStr;
 use clap::{ArgAction, Command, CommandFactory as _};
 
-use crate::args::Cli;
+use crate::parser::Cli;
 
 /// Headings, with their commands in order.
 type CommandGroups = &'static [(&'static str, &'static [&'static str])];

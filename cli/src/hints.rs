@@ -5,20 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use swarm_api::Remedy;
 use swarm_api::display::shell_word;
 
-use crate::args::CliSubcommand;
-
 /// Whether the command's job comes from a job file.
 static USES_JOB_FILE: AtomicBool = AtomicBool::new(false);
 
 /// Sets the syntax of remedies for this process.
-pub(crate) fn choose_syntax(command: &CliSubcommand) {
-    let uses_job_file = matches!(
-        command,
-        CliSubcommand::Submit(_)
-            | CliSubcommand::Plan(_)
-            | CliSubcommand::Validate(_)
-            | CliSubcommand::Retry(_)
-    );
+pub(crate) fn choose_syntax(uses_job_file: bool) {
     USES_JOB_FILE.store(uses_job_file, Ordering::Relaxed);
 }
 

@@ -30,17 +30,20 @@ mod hints;
 mod hosts;
 mod interrupts;
 mod invitation_flag;
+mod job_completion;
 mod job_options;
 mod jobs;
 mod label;
 mod logging;
 mod logs;
 mod module_arguments;
+mod module_check;
 mod module_run;
 mod modules;
 mod node;
 mod output;
 mod pack;
+mod parser;
 mod pause;
 mod plan;
 mod progress;
@@ -78,10 +81,10 @@ use swarm_client::SwarmClient;
 use swarm_executor::WORKER_DIRECTORY;
 use swarm_protocol::workspace::NESTED_CLIENT_MARKER;
 
-use self::args::{Cli, CliSubcommand, GlobalArgs, ModuleSubcommand};
+use self::args::{GlobalArgs, LogFormat, ModuleSubcommand};
 use self::exit::exit_process;
-use self::logging::LogFormat;
 use self::node::{local_node_dir, node_dir};
+use self::parser::{Cli, CliSubcommand};
 
 /// Schema name for [`VersionInfo`].
 const VERSION_SCHEMA: &str = "swarm.version/1";
@@ -121,7 +124,7 @@ fn parse_and_run() -> Result<(), ApiError> {
     ) {
         reject_options_that_are_files()?;
     }
-    hints::choose_syntax(&cli.command);
+    hints::choose_syntax(cli.command.uses_job_file());
     let _log = logging::init(&cli);
     std::panic::set_hook(Box::new(|panic| report_panic(&panic.to_string())));
     // The panic hook has already printed the message, so only the exit code remains. Unwind safety

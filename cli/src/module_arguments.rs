@@ -11,6 +11,7 @@ use swarm_parallel::{ArgumentList, expand_arguments, is_separator};
 use swarm_protocol::DIRECTORY_MARKER;
 
 use crate::args::ModuleRunArgs;
+use crate::output::format_bytes;
 use crate::run::expand_error;
 
 /// The arguments of all tasks, and the paths in their working directories.
@@ -186,4 +187,25 @@ fn to_strings(words: Vec<OsString>) -> Result<Vec<String>, ApiError> {
         .into_iter()
         .map(|it| it.into_string().map_err(invalid))
         .collect()
+}
+
+pub(super) fn read_limited(path: &Path, max: u64) -> Result<Vec<u8>, ApiError> {
+    let unreadable = |error| {
+        ApiError::with_cause(
+            ErrorCode::Invalid,
+            &format!("cannot read `{}`", path.display()),
+            &error,
+        )
+    };
+    let len = std::fs::metadata(path).map_err(unreadable)?.len();
+    if len > max {
+        let message = format!(
+            "`{}` is {}, which exceeds the limit of {}",
+            path.display(),
+            format_bytes(len),
+            format_bytes(max)
+        );
+        return Err(ApiError::new(ErrorCode::Invalid, message));
+    }
+    std::fs::read(path).map_err(unreadable)
 }

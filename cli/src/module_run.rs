@@ -20,8 +20,7 @@ use swarm_protocol::{JobState, WORKING_DIRECTORY};
 use crate::args::{GlobalArgs, ModuleRunArgs};
 use crate::interrupts::cancel_on_interrupt;
 use crate::job_options::{STAGE_NAME, invalid_job};
-use crate::module_arguments::ModuleArguments;
-use crate::modules::read_limited;
+use crate::module_arguments::{ModuleArguments, read_limited};
 use crate::node::{CliNodeConnection, NO_NODE_NOTICE, is_node_running, node_dir};
 use crate::stdin;
 use crate::submit::{PublishedModuleResolver, parse_value, warn_about_skipped_files};
@@ -307,11 +306,13 @@ fn split_input_spec(spec: &str) -> (&str, Option<String>) {
 
 #[cfg(test)]
 mod tests {
+    use crate::parser::Cli;
+    use crate::parser::CliSubcommand;
     use clap::Parser as _;
     use insta::assert_snapshot;
 
     use super::*;
-    use crate::args::{Cli, CliSubcommand, ModuleSubcommand};
+    use crate::args::ModuleSubcommand;
 
     #[test]
     fn a_command_line_becomes_a_job_file() {

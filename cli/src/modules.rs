@@ -9,12 +9,14 @@ use swarm_api::display::short_hex;
 use swarm_api::view::{PublishModuleRequest, PublishedModuleInfo};
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
 use swarm_client::SwarmClient;
-use swarm_executor::{InvalidWasmModuleError, WasmEngine, WasmImport, WasmModuleInfo};
+use swarm_executor::{InvalidWasmModuleError, WasmImport, WasmModuleInfo};
 use swarm_jobfile::{MODULE_BYTES_MAX, check_extensions, text};
 use swarm_protocol::Hash;
 
 use super::args::{self, GlobalArgs};
 use super::output::{self, CliOutputFormat, format_bytes, format_key_values, sanitize};
+use crate::module_arguments::read_limited;
+use crate::module_check::validate_module;
 
 /// Size limit for `module.toml`. Generous, since a description is at most 4 KiB.
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024;
@@ -139,27 +141,6 @@ fn read_manifest(path: &Path) -> Result<ModuleManifest, ApiError> {
         ))
     })?;
     Ok(manifest)
-}
-
-pub(super) fn read_limited(path: &Path, max: u64) -> Result<Vec<u8>, ApiError> {
-    let unreadable = |error| {
-        ApiError::with_cause(
-            ErrorCode::Invalid,
-            &format!("cannot read `{}`", path.display()),
-            &error,
-        )
-    };
-    let len = std::fs::metadata(path).map_err(unreadable)?.len();
-    if len > max {
-        let message = format!(
-            "`{}` is {}, which exceeds the limit of {}",
-            path.display(),
-            format_bytes(len),
-            format_bytes(max)
-        );
-        return Err(ApiError::new(ErrorCode::Invalid, message));
-    }
-    std::fs::read(path).map_err(unreadable)
 }
 
 /// Fails if the module cannot run as a task.
@@ -360,12 +341,6 @@ impl ModuleInspectionReport {
             .map(|export| format!("export  {export}\n"));
         format_key_values(&lines) + &imports.chain(exports).collect::<String>()
     }
-}
-
-/// Checks that a module can run from the exported function `entry`, and returns its initial memory
-/// in bytes.
-pub(super) fn validate_module(bytes: &[u8], entry: &str) -> Result<u64, String> {
-    WasmEngine::validate(bytes, entry).map_err(|error| format_error_chain(&error))
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@
 //! See also: `swarm-jobfile` for job files, and `swarm_api::view` and the command modules for the
 //! documents.
 
+use clap::Args;
+use clap::builder::PossibleValuesParser;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema};
 use serde_json::{Value, json};
@@ -21,6 +23,7 @@ use swarm_api::view::{
 use swarm_api::{ApiError, ErrorCode};
 use swarm_jobfile as jobfile;
 
+use self as schemas;
 use super::doctor::{CHECKS_SCHEMA, DoctorCheckResult};
 use super::get::{DOWNLOAD_SCHEMA, DownloadReport};
 use super::hosts::{ADDED_SCHEMA, AddHostsReport};
@@ -28,7 +31,7 @@ use super::logs::{LOGS_SCHEMA, TaskStdoutAndStderr};
 use super::modules::{INSPECTION_SCHEMA, MODULE_SCHEMA, ModuleInspectionReport};
 use super::output::{JobWithTasks, SchemaTaggedJson, print};
 use super::submit::{JobFileValidationResult, SUBMITTED_SCHEMA, VALIDATION_SCHEMA};
-use super::{VERSION_SCHEMA, VersionInfo, args};
+use super::{VERSION_SCHEMA, VersionInfo};
 use crate::verify;
 
 /// The schema name for job files.
@@ -98,7 +101,7 @@ pub(super) fn names() -> Vec<&'static str> {
 }
 
 /// Runs `swarm schema`.
-pub(super) fn schema(args: &args::PrintJsonSchemaArgs) -> Result<(), ApiError> {
+pub(super) fn schema(args: &PrintJsonSchemaArgs) -> Result<(), ApiError> {
     let document = DOCUMENTS.iter().find(|(name, _)| *name == args.of);
     let schema = document.map_or_else(jobfile::json_schema, |(name, build)| build(name));
     let text = serde_json::to_string_pretty(&schema);
@@ -132,6 +135,14 @@ fn document_schema<T: JsonSchema>(name: &str) -> Schema {
         properties.insert("schema".into(), json!({ "const": name }));
     }
     schema
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct PrintJsonSchemaArgs {
+    /// `job` for job files, or the `schema` field of a command's JSON output
+    #[arg(value_name = "NAME", default_value = JOB_FILE_SCHEMA, hide_default_value = true,
+        value_parser = PossibleValuesParser::new(schemas::names()))]
+    pub(super) of: String,
 }
 
 #[cfg(test)]

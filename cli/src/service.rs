@@ -15,9 +15,10 @@ use rustix::process::geteuid;
 use swarm_api::{ApiError, ErrorCode, replace_file_durably, sync_directory_of};
 use swarm_jobfile::text::expand_tilde;
 
-use super::args::{self, Cli};
+use super::args::{self};
 use super::invitation_flag::{BOOTSTRAP_VARIABLE, bootstrap_with_invitation, without_bootstrap};
 use super::stdio::print;
+use crate::parser::Cli;
 
 /// The systemd unit templates, shared with the distribution packages.
 const SYSTEM_UNIT: &str = include_str!("../../packaging/swarm.service");
@@ -223,7 +224,7 @@ pub(crate) fn parse_start_flags(flags: &[String]) -> Result<args::StartNodeArgs,
             error.to_string().trim().trim_start_matches("error: "),
         )
     })?;
-    let args::CliSubcommand::Start(start) = cli.command else {
+    let crate::parser::CliSubcommand::Start(start) = cli.command else {
         unreachable!("the subcommand is hard-coded above")
     };
     Ok(start)

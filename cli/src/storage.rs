@@ -16,7 +16,7 @@ use swarm_client::delivery::trash_directory;
 use swarm_client::files::trash::{self, TrashUsage};
 use swarm_protocol::JobState;
 
-use crate::args::{DiskUsageArgs, GlobalArgs, PruneJobsArgs, RemoveJobsArgs};
+use crate::args::{DiskUsageArgs, FinishedJobState, GlobalArgs, PruneJobsArgs, RemoveJobsArgs};
 use crate::for_each_argument;
 use crate::output::{
     self, CliOutputFormat, SchemaTaggedJson, TableRow, elapsed_since, format_bytes,
@@ -152,14 +152,6 @@ fn describe_trash(usage: &TrashUsage) -> String {
         pluralize(usage.runs, "run"),
         sanitize(&usage.directory.to_string_lossy())
     )
-}
-
-/// A value of `swarm prune --state`.
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub(super) enum FinishedJobState {
-    Done,
-    Failed,
-    Cancelled,
 }
 
 impl From<&FinishedJobState> for JobState {

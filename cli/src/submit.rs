@@ -26,11 +26,11 @@ use swarm_jobfile::{
 use swarm_protocol::{Hash, LABELS_MAX};
 
 use super::args::{self, GlobalArgs};
-use super::modules::validate_module;
 use super::node::{CliNodeConnection, node_dir};
 use super::output::{self, CliOutputFormat, sanitize};
 use super::wait::{detach_on_interrupt, replicate_on_interrupt, report_job_result};
 use crate::interrupts::cancel_on_interrupt;
+use crate::module_check::validate_module;
 use crate::terminal;
 
 /// Maximum number of skipped files to list. The rest are only counted.
@@ -249,7 +249,7 @@ fn load_options<'a>(
     JobFileLoadOptions {
         name,
         param_values,
-        confined: false,
+        user_files: Some(swarm_client::job_file_rules),
         list_memory_bytes_max: None,
         validate: &validate_module,
         resolve,

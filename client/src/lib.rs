@@ -18,6 +18,7 @@ pub mod files;
 pub mod follow;
 pub mod frontend;
 pub mod in_place;
+mod job_file_rules;
 mod named_path;
 pub mod outputs;
 pub mod printing;
@@ -32,4 +33,5 @@ pub mod upload;
 
 pub use self::client::SwarmClient;
 pub use self::error::{capture_error, detached_error, library_error};
+pub use self::job_file_rules::job_file_rules;
 pub use self::named_path::NamedPathRules;

@@ -17,10 +17,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 20] = [
     ("swarm-layers", &["swarm-protocol"]),
     ("swarm-executor", &["swarm-protocol", "swarm-layers"]),
     ("swarm-api", &["swarm-protocol"]),
-    (
-        "swarm-jobfile",
-        &["swarm-protocol", "swarm-api", "swarm-workspace"],
-    ),
+    ("swarm-jobfile", &["swarm-protocol", "swarm-api"]),
     ("swarm-parallel", &["swarm-protocol", "swarm-jobfile"]),
     ("swarm-workspace", &["swarm-protocol"]),
     (
@@ -153,6 +150,7 @@ const CLIENT_LAYERS: [&[&str]; 9] = [
         "remote",
         "upload",
         "in_place",
+        "job_file_rules",
         "named_path",
         "replication",
         "unretrieved",
@@ -193,8 +191,14 @@ const FORBIDDEN_IN_EXECUTOR: [&str; 6] =
 /// of a node.
 const FORBIDDEN_IN_CLIENTS: [&str; 5] = ["libp2p", "libp2p-core", "ractor", "rocksdb", "wasmtime"];
 
-/// A node that fetched URLs would let any holder of an API token reach the node's network.
-const FORBIDDEN_IN_DAEMON: [&str; 3] = ["swarm-remote", "oci-client", "object_store"];
+/// A node that fetched URLs would let any holder of an API token reach the node's network. Nor does it
+/// choose among a user's files.
+const FORBIDDEN_IN_DAEMON: [&str; 4] = [
+    "swarm-remote",
+    "oci-client",
+    "object_store",
+    "swarm-workspace",
+];
 
 /// Dependencies that only enable features of other crates.
 const FEATURE_DEPENDENCIES: [&str; 2] = ["hashbrown", "idna"];

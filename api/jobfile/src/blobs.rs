@@ -14,11 +14,11 @@ use std::time::UNIX_EPOCH;
 use serde::Serialize;
 use swarm_protocol::limits::check_upload_len;
 use swarm_protocol::{Hash, InputTreeFile, SharedFileFingerprint, codec};
-use swarm_workspace::selector::{FileSelector, NamedPath, named_credential_warning};
 
 use super::error::{JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorWithSpan};
 use super::syntax::LocatedString;
 use super::template::STRING_BYTES_MAX;
+use super::user_files::UserFileRules;
 use super::walk::{self, DirectoryWalkError, ExcludePatterns, GlobFilter, join_path};
 use super::{JobFileLoadOptions, ModuleResolver, ModuleValidator, SubmitterResolver};
 use crate::{ModuleReference, text};
@@ -78,13 +78,11 @@ pub(super) struct JobBlobLoader<'a> {
     /// The files that are uploaded, by their paths in the job file, with their sizes.
     files: BTreeMap<String, u64>,
     /// Absent for files that were uploaded together with the job file.
-    selector: Option<FileSelector>,
+    user_files: Option<Box<dyn UserFileRules>>,
     /// Check files without hashing them. Set after the first error, because an invalid job is not
     /// submitted and hashing is slow.
     skip_hashing: bool,
     shared_dirs: Vec<PathBuf>,
-    /// Whether paths are restricted to the `base` directory.
-    confined: bool,
     list_memory_bytes_max: Option<u64>,
 }
 
@@ -153,7 +151,7 @@ impl<'a> JobBlobLoader<'a> {
     pub(super) fn new(base: &Path, options: &'a JobFileLoadOptions<'a>) -> Self {
         let base = std::path::absolute(base).unwrap_or_else(|_| base.to_owned());
         Self {
-            selector: (!options.confined).then(|| selector_for(&base)),
+            user_files: options.user_files.map(|rules_for| rules_for(&base)),
             warnings: BTreeSet::new(),
             files: BTreeMap::new(),
             base,
@@ -167,7 +165,6 @@ impl<'a> JobBlobLoader<'a> {
             skipped: BTreeSet::new(),
             skip_hashing: false,
             shared_dirs: Vec::new(),
-            confined: options.confined,
             list_memory_bytes_max: options.list_memory_bytes_max,
         }
     }
@@ -178,7 +175,7 @@ impl<'a> JobBlobLoader<'a> {
 
     /// Whether the job came through the API, and is not a file of the user's.
     pub(super) const fn is_confined(&self) -> bool {
-        self.confined
+        self.user_files.is_none()
     }
 
     pub(super) fn submitter(&self) -> Option<&'a dyn SubmitterResolver> {
@@ -223,7 +220,7 @@ impl<'a> JobBlobLoader<'a> {
         let path = task_path.path()?;
         self.check_confined(task_path, path)?;
         let local_path = self.to_local_path(path);
-        match self.confined && !local_path.exists() {
+        match self.is_confined() && !local_path.exists() {
             true => Err(task_path.error(
                 "is missing from the request; upload it as a multipart field with this name",
             )),
@@ -234,7 +231,7 @@ impl<'a> JobBlobLoader<'a> {
     /// Converts a path from the job file to a local path. `~` is not expanded in job files
     /// submitted through the API.
     fn to_local_path(&self, path: &str) -> PathBuf {
-        let path = if self.confined {
+        let path = if self.is_confined() {
             path.into()
         } else {
             text::expand_tilde(path.into())
@@ -255,7 +252,7 @@ impl<'a> JobBlobLoader<'a> {
                 Component::RootDir | Component::ParentDir | Component::Prefix(_)
             )
         };
-        match self.confined && Path::new(path).components().any(escapes) {
+        match self.is_confined() && Path::new(path).components().any(escapes) {
             true => Err(task_path.error("is outside the files uploaded with the job file")),
             false => Ok(()),
         }
@@ -320,21 +317,12 @@ impl<'a> JobBlobLoader<'a> {
         path: &Path,
         task_path: PathWithTaskName<'_>,
     ) -> Result<(), JobFileErrorWithSpan> {
-        let Some(selector) = &mut self.selector else {
-            return Ok(());
-        };
-        let named = selector.classify_named_path(path);
-        match named.map_err(|error| task_path.error(DirectoryWalkError::from(error).to_string()))? {
-            NamedPath::Disguised { target, reason, .. } => Err(task_path.error(format!(
-                "leads through a symbolic link to `{target}`, which {reason}; name that path to send it"
-            ))),
-            NamedPath::Trash => Err(task_path.error("is in swarm's trash, which is never sent")),
-            NamedPath::Credential => {
-                self.warnings.insert(named_credential_warning(task_path.path()?));
-                Ok(())
-            }
-            NamedPath::Ordinary => Ok(()),
+        if let Some(rules) = &self.user_files {
+            let warning = rules.check_named(path, task_path.path()?);
+            self.warnings
+                .extend(warning.map_err(|message| task_path.error(message))?);
         }
+        Ok(())
     }
 
     /// Adds the file or directory at this path, if there is one, and returns the files under their
@@ -506,8 +494,14 @@ impl<'a> JobBlobLoader<'a> {
         if is_sent {
             self.check_named(root, task_path)?;
         }
-        let selector = self.selector.as_mut().filter(|_| is_sent);
-        let walked = walk::find_files(root, dir, filter, exclude, selector);
+        let walked = walk::find_files(
+            root,
+            dir,
+            filter,
+            exclude,
+            self.user_files.as_deref(),
+            is_sent,
+        );
         let (files, mut skipped) =
             walked.map_err(|error| task_path.error(error.to_string()).with_code(code(&error)))?;
         if files.is_empty() {
@@ -669,9 +663,9 @@ impl<'a> JobBlobLoader<'a> {
             Ok((Hash::from_bytes(*hash.as_bytes()), hasher.count()))
         };
         // A node that reads a submitted job file has no user whose state it could keep.
-        let hashed = match self.is_confined() {
-            true => read(),
-            false => swarm_workspace::capture::hash_unless_unchanged(&file, &metadata, read),
+        let hashed = match &self.user_files {
+            Some(rules) => rules.hash(&file, &metadata, &read),
+            None => read(),
         };
         let (hash, len) = hashed.map_err(unreadable)?;
         self.referenced.insert(hash);
@@ -701,16 +695,6 @@ impl<'a> JobBlobLoader<'a> {
             },
         )
     }
-}
-
-/// The project is that of the current directory if the job file is in that, and otherwise the job file's.
-fn selector_for(base: &Path) -> FileSelector {
-    let home = std::env::home_dir();
-    let current = std::env::current_dir().ok();
-    let current = current.filter(|it| base.canonicalize().is_ok_and(|base| base.starts_with(it)));
-    let of_current = current.map(|it| FileSelector::in_directory(&it, home.as_deref()));
-    let of_project = of_current.filter(|it| it.project().is_some());
-    of_project.unwrap_or_else(|| FileSelector::in_directory(base, home.as_deref()))
 }
 
 /// Checks that a list item can be passed as a command-line argument or environment variable.

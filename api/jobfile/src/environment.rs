@@ -6,19 +6,21 @@
 //! - The resolver is called only if the rest of the job file is valid, because it may take minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use swarm_protocol::{
-    ANY_COMMAND, Environment, EnvironmentTarget, EnvironmentVariant, Hash, InputSource, InputSpec,
+    ANY_COMMAND, Environment, EnvironmentVariant, Hash, InputSource, InputSpec,
     PlacementConstraint, Program, StageSpec,
 };
 
-use super::blobs::{BlobContentSource, JobBlobLoader, LocalBlobToUpload};
+use super::blobs::JobBlobLoader;
 use super::error::{JobFileErrorCollector, JobFileErrorWithSpan};
-use super::keys::{JobFileInputSource, JobFileTaskDefinition, ParsedJobFile, TaskProgram};
-use super::schema::TableEntries;
 use super::syntax::{Located, LocatedString, TomlValue};
 use super::template::{self, JobParams};
+use crate::parsed::{
+    ImageConfig, JobFileInputSource, JobFileTaskDefinition, ParsedJobFile, PrebuiltEnvironment,
+    ShipSetting, SoftwareKeys, TaskProgram,
+};
+use crate::submitter::{ImageSelection, StageEnvironmentRequest};
 
 /// Maximum number of tasks whose commands a [`StageEnvironmentRequest`] has.
 const SAMPLED_COMMANDS_MAX: usize = 1000;
@@ -34,97 +36,6 @@ const ARCHITECTURES: [&str; 8] = [
     "loongarch64",
 ];
 const URL_SCHEMES: [&str; 3] = ["https://", "http://", "s3://"];
-
-/// Resolves the keys that need the submitter's machine: its programs, its credentials and its
-/// network. Errors are messages, which the reader attaches to the key.
-pub trait SubmitterResolver {
-    /// Builds the environment of a stage of native commands. An empty one means that the command
-    /// is installed on the nodes.
-    fn environment(
-        &self,
-        request: &StageEnvironmentRequest<'_>,
-    ) -> Result<ResolvedEnvironment, String>;
-
-    /// Downloads a file, and checks it against `sha256`, which has 64 hexadecimal digits.
-    fn download(&self, url: &str, sha256: Option<&str>) -> Result<LocalBlobToUpload, String>;
-}
-
-/// What a job file says about the software of one stage.
-#[derive(Debug)]
-pub struct StageEnvironmentRequest<'a> {
-    /// The job file's directory, to which paths are relative.
-    pub base_directory: &'a Path,
-    /// If present, `conda` and `with` are not.
-    pub image: Option<ImageSelection>,
-    pub conda: Option<&'a str>,
-    pub with: Vec<String>,
-    pub ship: ShipSetting,
-    /// The program and the rendered arguments of the first tasks. Not empty.
-    pub commands: BTreeSet<Vec<String>>,
-    /// The inputs that are single files, by their paths under `/in`.
-    pub input_files: BTreeMap<&'a str, &'a BlobContentSource>,
-    /// Whether `env` sets `PATH`.
-    pub sets_search_path: bool,
-    /// Whether volunteers may run the tasks.
-    pub allows_volunteers: bool,
-    /// The programs on which `where` has a condition, and which the node must therefore have.
-    pub installed_programs: BTreeSet<&'a str>,
-}
-
-/// The value of the `image` key.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ImageSelection {
-    /// One image, which may have several architectures.
-    Single(String),
-    ByArchitecture(BTreeMap<String, String>),
-}
-
-/// The value of the `ship` key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ShipSetting {
-    #[default]
-    Auto,
-    Always,
-    Never,
-}
-
-/// An environment with its manifests and layers.
-#[derive(Clone, Debug, Default)]
-pub struct ResolvedEnvironment {
-    pub environment: Environment,
-    pub blobs: Vec<LocalBlobToUpload>,
-}
-
-/// The keys of a task table that select its software.
-#[derive(Clone, Default)]
-pub(super) struct SoftwareKeys {
-    pub(super) image: Option<Located<ImageConfig>>,
-    pub(super) conda: Option<LocatedString>,
-    pub(super) with: Vec<LocatedString>,
-    pub(super) ship: Option<Located<ShipSetting>>,
-    pub(super) environment: Option<Located<PrebuiltEnvironment>>,
-}
-
-/// The `image` key, of which one field is set.
-#[derive(Clone, Default)]
-pub(super) struct ImageConfig {
-    pub(super) single: Option<String>,
-    pub(super) by_architecture: TableEntries<String>,
-}
-
-/// The `environment` key, whose blobs are already in the swarm.
-#[derive(Clone, Default)]
-pub(super) struct PrebuiltEnvironment {
-    pub(super) variants: Vec<PrebuiltVariant>,
-    pub(super) layers: Vec<Hash>,
-}
-
-/// One entry of `environment.variants`. The schema requires both fields.
-#[derive(Clone, Default)]
-pub(super) struct PrebuiltVariant {
-    pub(super) target: Option<EnvironmentTarget>,
-    pub(super) manifest: Option<Hash>,
-}
 
 impl SoftwareKeys {
     /// The keys that are set and need a [`SubmitterResolver`], with their positions.

@@ -16,10 +16,14 @@ use super::blobs::{JobBlobLoader, MatchedFile, PathWithTaskName};
 use super::error::{
     JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorWithSpan, suggestion,
 };
-use super::keys::{InputSourceConfig, JobFileInputSource, JobFileTaskDefinition};
-use super::schema::{JobFileValueSchema, TableEntries, list, parsed_string, scalar};
+use super::schema::{JobFileValueSchema, list, parsed_string, scalar};
 use super::syntax::{Located, LocatedString};
 use super::working_directory;
+use crate::parsed::{
+    InputSourceConfig, JobFileInputSource, JobFileParameterMatrix, JobFileTaskDefinition,
+    TaskFanOutConfig,
+};
+use crate::syntax::TableEntries;
 
 /// Maximum number of entries in a matrix's `exclude` or `include`. Each entry is compared with
 /// every combination.
@@ -27,23 +31,6 @@ pub(super) const MATRIX_OVERRIDES_MAX: usize = 256;
 
 /// Maximum number of items listed inline in a job file.
 pub(super) const ITEMS_MAX: usize = 10_000;
-
-/// How a task table fans out into multiple tasks: by `array`, `matrix` or `each`.
-#[derive(Clone, Default)]
-pub(super) enum TaskFanOutConfig {
-    #[default]
-    Single,
-    Array(Located<(i64, u64)>),
-    Matrix(Located<JobFileParameterMatrix>),
-    Each(Located<InputSourceConfig>),
-}
-
-#[derive(Clone, Default)]
-pub(super) struct JobFileParameterMatrix {
-    pub(super) axes: TableEntries<Vec<String>>,
-    pub(super) exclude: Vec<TableEntries<LocatedString>>,
-    pub(super) include: Vec<TableEntries<LocatedString>>,
-}
 
 /// Parses a half-open range `A..B` into its start and length.
 pub(super) fn range() -> JobFileValueSchema<(i64, u64)> {

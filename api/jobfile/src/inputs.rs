@@ -13,13 +13,14 @@ use swarm_protocol::{
 
 use super::blobs::{JobBlobLoader, PathWithTaskName};
 use super::error::{JobFileDiagnosticCode, JobFileErrorWithSpan};
-use super::keys::{
-    DeclaredTaskOutputs, InputSourceConfig, JobFileInputSource, JobFileTaskDefinition,
-};
 use super::naming;
-use super::syntax::{Located, LocatedString};
+use super::syntax::Located;
 use super::template::is_template;
 use super::walk::ALL_OUTPUTS;
+use crate::parsed::{
+    DeclaredTaskOutputs, InputSourceConfig, JobFileInputSource, JobFileTaskDefinition,
+    UpstreamInput,
+};
 
 /// Maximum size of a file used as standard input, which is held in memory.
 pub const STDIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
@@ -33,18 +34,6 @@ const PIPED_STDIN_INPUT: &str = ".stdin";
 /// Maximum number of files that one input takes from an upstream stage. Each becomes a hard link on
 /// the executing node.
 pub const UPSTREAM_FILES_MAX: u32 = 1 << 17;
-
-/// An input that reads the outputs of an upstream task (`from = "NAME"`).
-#[derive(Clone)]
-pub(super) struct UpstreamInput {
-    /// The input's path under `/in`.
-    pub(super) input: String,
-    pub(super) task: LocatedString,
-    /// The upstream output to read.
-    pub(super) path: LocatedString,
-    /// Template for the file names (the `as` key).
-    pub(super) name: Option<LocatedString>,
-}
 
 /// Resolves the task's standard input. Rejects oversized files, because the executing node holds
 /// standard input in memory.

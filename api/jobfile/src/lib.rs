@@ -29,15 +29,18 @@ mod keys;
 mod module_reference;
 mod naming;
 mod params;
+mod parsed;
 mod preview;
 mod resolve;
 mod schema;
 mod stages;
+mod submitter;
 mod syntax;
 mod template;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod user_files;
 mod volunteer_outputs;
 mod walk;
 mod working_directory;
@@ -58,15 +61,13 @@ pub use blobs::{
     BlobContentSource, LIST_BYTES_MAX, LocalBlobToUpload, MODULE_BYTES_MAX, SelectedFiles,
 };
 pub use definition::{JobFileTable, JobFileValue};
-pub use environment::{
-    ImageSelection, ResolvedEnvironment, ShipSetting, StageEnvironmentRequest, SubmitterResolver,
-};
 pub use error::{JobFileDiagnostics, JobFileError, RenderedDiagnostic};
 pub use module_reference::{ModuleReference, ModuleReferenceError, check_extensions, resolve};
 pub use preview::preview;
 pub use template::{
     JobParams, RenderError, STRING_BYTES_MAX, TemplateVariables, render, task_variables,
 };
+pub use user_files::{FoundFileVerdict, UserFileRules, UserFileRulesFactory};
 pub use volunteer_outputs::VolunteerOutputRules;
 pub use walk::GLOB_FILES_MAX;
 pub use workspace::{AttachWorkspaceError, WorkspaceAttachment};
@@ -75,6 +76,10 @@ pub use blobs::file_stamp;
 pub use error::JobFileErrorWithSpan;
 pub use inputs::{STDIN_BYTES_MAX, UPSTREAM_FILES_MAX};
 pub use naming::check_shared_dir as check_folder;
+pub use parsed::ShipSetting;
+pub use submitter::{
+    ImageSelection, ResolvedEnvironment, StageEnvironmentRequest, SubmitterResolver,
+};
 pub use template::{
     ARGS_ENV_BYTES_MAX, mentions_index, output_dir, parse_checkpoint_path, render_output_path,
 };
@@ -82,7 +87,7 @@ pub use walk::{is_glob, output_matcher, output_matches, selects_output};
 
 use blobs::JobBlobLoader;
 use error::{JobFileDiagnosticCode, JobFileErrorCollector};
-use keys::{FailedTaskLimit, JobFileTaskDefinition, ParsedJobFile};
+use parsed::{FailedTaskLimit, JobFileTaskDefinition, ParsedJobFile};
 use syntax::TomlValue;
 
 /// Maximum size of a job file. The limit on the resulting spec is lower, so a larger file would be
@@ -105,8 +110,9 @@ pub struct JobFileLoadOptions<'a> {
     pub name: Option<String>,
     /// Parameter values, as given with `--set`.
     pub param_values: Vec<(String, String)>,
-    /// Whether the job file may only refer to files within its own directory.
-    pub confined: bool,
+    /// The rules for a job file of the user's. Without them, it may only refer to files within its
+    /// own directory.
+    pub user_files: Option<UserFileRulesFactory>,
     /// On a node, the memory that a list of items may take while it is read, in bytes.
     pub list_memory_bytes_max: Option<u64>,
     /// Validates each local WebAssembly module.

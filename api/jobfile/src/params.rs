@@ -15,9 +15,9 @@ use toml::de::DeValue;
 use super::error::{
     JobFileDiagnosticCode, JobFileErrorCollector, JobFileErrorWithSpan, format_list, suggestion,
 };
-use super::schema::TableEntries;
 use super::syntax::{Located, LocatedString};
 use super::template::{self, TemplateVariables};
+use crate::syntax::TableEntries;
 
 /// The declaration of a job parameter.
 #[derive(Clone, Default)]

@@ -15,12 +15,11 @@ use super::blobs::{JobBlobLoader, PathWithTaskName, ResolvedModule};
 use super::error::{
     JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorCollector, JobFileErrorWithSpan,
 };
-use super::keys::{
-    FAN_OUT_KEYS, JobFileTaskDefinition, PROGRAM_KEYS, TaskDependencyConfig, TaskProgram,
-};
+use super::keys::{FAN_OUT_KEYS, PROGRAM_KEYS};
 use super::syntax::Located;
 use super::walk::output_matches;
 use super::{conditions, fan_out, inputs, naming, template, working_directory, workspace};
+use crate::parsed::{JobFileTaskDefinition, TaskDependencyConfig, TaskProgram};
 
 impl JobFileTaskDefinition {
     /// Returns whether all of these keys were parsed without errors.

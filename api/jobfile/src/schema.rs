@@ -9,7 +9,6 @@
 //!
 //! See also: `keys`, which defines the job file's keys with these combinators.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use super::error::{
 use super::keys;
 use super::syntax::{Located, LocatedString, TomlValue};
 use super::template::STRING_BYTES_MAX;
+use crate::syntax::TableEntries;
 
 /// The parser and JSON Schema for one job file value.
 pub(super) struct JobFileValueSchema<T> {
@@ -39,9 +39,6 @@ type ParseFn<T> =
 
 /// Validates a name or string, returning an error message if it is invalid.
 pub(super) type StringValidator = fn(&str) -> Result<(), String>;
-
-/// The entries of a table with user-defined keys, each with the span of its key.
-pub(super) type TableEntries<T> = BTreeMap<String, Located<T>>;
 
 /// Creates the schema for a value that has no nested values.
 pub(super) fn leaf<T: 'static>(

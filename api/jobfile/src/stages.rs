@@ -16,18 +16,17 @@ use swarm_protocol::{
 use super::error::{
     JobFileDiagnosticCode, JobFileErrorCollector, JobFileErrorWithSpan, format_list, suggestion,
 };
-use super::inputs::{
-    FLAT_LAYOUT, STDOUT, UPSTREAM_FILES_MAX, UpstreamInput, check_output_path, is_file_name,
-};
-use super::keys::{
-    FAN_OUT_KEYS, InputSourceConfig, JobFileInputSource, JobFileTaskDefinition,
-    TaskDependencyConfig,
-};
+use super::inputs::{FLAT_LAYOUT, STDOUT, UPSTREAM_FILES_MAX, check_output_path, is_file_name};
+use super::keys::FAN_OUT_KEYS;
 use super::syntax::LocatedString;
 use super::template::{
     self, ARGS_ENV_BYTES_MAX, JobParams, TemplateVariables, is_template, render_output_path,
 };
 use super::walk::{is_glob, output_matches, selects_output};
+use crate::parsed::{
+    InputSourceConfig, JobFileInputSource, JobFileTaskDefinition, TaskDependencyConfig,
+    UpstreamInput,
+};
 
 /// Number of tasks whose output paths are rendered to detect collisions. This takes a few
 /// milliseconds.

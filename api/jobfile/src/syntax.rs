@@ -2,12 +2,16 @@
 //!
 //! See also: `schema` for the value parsers, and `keys` for the key definitions.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::error::{JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorWithSpan};
+
+/// The entries of a table with user-defined keys, each with the span of its key.
+pub(super) type TableEntries<T> = BTreeMap<String, Located<T>>;
 
 /// A value with its byte span in the job file.
 #[derive(Clone, Debug, Default)]

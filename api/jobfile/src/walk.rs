@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A walk terminates: symlinks are followed unless they form a loop, and the file count,
 //!   directory count and depth are limited.
-//! - What the [`FileSelector`] withholds is skipped and reported, except for what is excluded.
+//! - What the [`UserFileRules`] withhold is skipped and reported, except for what is excluded.
 //! - Only regular files are returned. Broken symlinks, sockets, pipes and devices are skipped and
 //!   reported.
 //!
@@ -15,16 +15,11 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use glob::{MatchOptions, Pattern, PatternError};
-use swarm_api::format_error_chain;
-use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{
-    FileSelector, IgnorePatternError, WithheldFileReason, database_of_journal, is_journal_of,
-    origin_of_content,
-};
 use walkdir::WalkDir;
 
 use super::error::JobFileErrorWithSpan;
 use super::syntax::TomlValue;
+use super::user_files::{FoundFileVerdict, UserFileRules};
 use crate::text::to_nfc;
 
 /// Maximum number of files in one input directory or glob. All of them are opened and hashed while
@@ -160,17 +155,25 @@ impl ExcludePatterns {
             anchored: source.trim_end_matches('/').contains('/'),
         })
     }
+}
 
+/// Applies the `exclude` patterns of one walk.
+struct Exclusions<'a> {
+    patterns: &'a [ExcludePattern],
+    rules: Option<&'a dyn UserFileRules>,
+}
+
+impl Exclusions<'_> {
     /// Returns whether `path` leads to or into something excluded below `root`, which `dir` spells.
     fn matches_location(&self, dir: &str, root: &Path, path: &Path) -> bool {
-        if self.0.is_empty() {
+        if self.patterns.is_empty() {
             return false;
         }
         let (Ok(root), Ok(location)) = (root.canonicalize(), path.canonicalize()) else {
             return false;
         };
         let relative = location.strip_prefix(&root).into_iter();
-        self.0
+        self.patterns
             .iter()
             .any(|it| it.matches_through_link(&root, &location))
             || relative
@@ -192,25 +195,21 @@ impl ExcludePatterns {
 
     /// The excluded file whose content the one at `relative_path` may have, as a journal or bytecode does.
     fn excluded_origin(&self, dir: &str, root: &Path, relative_path: &str) -> Option<String> {
-        if self.0.is_empty() {
+        if self.patterns.is_empty() {
             return None;
         }
-        let path = WorkspacePath::new(format!("/{relative_path}").into_bytes()).ok()?;
-        let origin = origin_of_content(&path)?;
-        let origin = String::from_utf8_lossy(&origin.as_bytes()[1..]).into_owned();
-        let is_derived = database_of_journal(&path).is_none()
-            || is_journal_of(&root.join(relative_path), &root.join(&origin));
-        (is_derived && self.matches(dir, root, &origin)).then_some(origin)
+        let origin = self.rules?.origin_of_content(root, relative_path)?;
+        self.matches(dir, root, &origin).then_some(origin)
     }
 
     fn matches_name(&self, dir: &str, relative_path: &str) -> bool {
-        if self.0.is_empty() {
+        if self.patterns.is_empty() {
             return false;
         }
         let relative_path = to_nfc(relative_path);
         let display_path = join_path(strip_leading_separators(dir), &relative_path);
         let name = relative_path.rsplit('/').next().unwrap_or(&relative_path);
-        self.0
+        self.patterns
             .iter()
             .any(|ExcludePattern { pattern, anchored }| match anchored {
                 true => {
@@ -315,19 +314,25 @@ pub(super) enum DirectoryWalkError {
         "includes `{0}`, which is nested more than {DEPTH_MAX} directories deep; add it to `exclude`"
     )]
     TooDeep(String),
-    #[error("cannot be listed: {}", format_error_chain(.0))]
-    IgnorePattern(#[from] IgnorePatternError),
+    #[error("{0}")]
+    Rules(String),
 }
 
 /// Returns the matching files under `root`, sorted by path, and a message for each skipped file.
-/// `dir` is `root` as written in the job file.
+/// `dir` is `root` as written in the job file. The rules withhold files only if the directory
+/// `is_sent`.
 pub(super) fn find_files(
     root: &Path,
     dir: &str,
     filter: &GlobFilter,
     exclude: &ExcludePatterns,
-    mut selector: Option<&mut FileSelector>,
+    rules: Option<&dyn UserFileRules>,
+    is_sent: bool,
 ) -> Result<(Vec<WalkedFile>, BTreeSet<String>), DirectoryWalkError> {
+    let exclude = Exclusions {
+        patterns: &exclude.0,
+        rules,
+    };
     let mut found = Vec::new();
     let mut skipped = BTreeSet::new();
     let mut dir_count = 0;
@@ -358,16 +363,16 @@ pub(super) fn find_files(
             let origin = join_path(dir, &origin);
             skip(&format!("may have the content of the excluded `{origin}`"));
         }
-        let withheld = match selector.as_mut() {
-            Some(selector)
-                if is_wanted && entry.is_ok() && (is_dir || filter.matches(&relative_path)) =>
-            {
-                selector.withholds_found_path(path, root)?
-            }
-            _ => None,
+        let is_judged =
+            is_sent && is_wanted && entry.is_ok() && (is_dir || filter.matches(&relative_path));
+        let verdict = match rules.filter(|_| is_judged) {
+            Some(rules) => rules
+                .judge_found(path, root)
+                .map_err(DirectoryWalkError::Rules)?,
+            None => FoundFileVerdict::Sent,
         };
-        if let Some(reason) = withheld.filter(|it| *it != WithheldFileReason::Excluded) {
-            skip(&reason.to_string());
+        if let FoundFileVerdict::Withheld(reason) = &verdict {
+            skip(reason);
         }
         let is_alias = is_wanted
             && (is_dir || filter.matches(&relative_path))
@@ -376,7 +381,7 @@ pub(super) fn find_files(
             skip("leads to an excluded file");
         }
         match entry {
-            _ if !is_wanted || is_alias || withheld.is_some() => {
+            _ if !is_wanted || is_alias || verdict != FoundFileVerdict::Sent => {
                 if is_dir {
                     entries.skip_current_dir();
                 }

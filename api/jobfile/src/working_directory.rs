@@ -9,8 +9,8 @@ use swarm_protocol::{
 
 use super::blobs::{JobBlobLoader, PathWithTaskName};
 use super::error::JobFileErrorWithSpan;
-use super::keys::JobFileTaskDefinition;
 use super::syntax::LocatedString;
+use crate::parsed::JobFileTaskDefinition;
 
 /// Returns the items that have these `words`, and the files at the `paths` of the same position.
 pub(super) fn items(

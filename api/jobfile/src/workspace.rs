@@ -18,8 +18,7 @@ use swarm_protocol::{
 
 use crate::blobs::{JobBlobLoader, PathWithTaskName};
 use crate::error::JobFileErrorWithSpan;
-use crate::keys::JobFileTaskDefinition;
-use crate::syntax::LocatedString;
+use crate::parsed::JobFileTaskDefinition;
 use crate::{BlobContentSource, JobReadyToSign, LIST_BYTES_MAX, LocalBlobToUpload};
 
 /// What [`JobReadyToSign::attach_workspace`] adds to a job.
@@ -50,16 +49,6 @@ pub enum AttachWorkspaceError {
         len: usize,
         len_max: usize,
     },
-}
-
-/// The `workspace` key. The schema requires `manifest` and `tasks`.
-#[derive(Clone, Default)]
-pub(super) struct PrebuiltWorkspace {
-    pub(super) manifest: Option<Hash>,
-    pub(super) tasks: Option<Hash>,
-    pub(super) blobs: Vec<Hash>,
-    /// For more blobs than fit into a job file.
-    pub(super) blob_list: Option<LocatedString>,
 }
 
 /// The blobs of a job, by hash.

@@ -21,15 +21,8 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 
 use self::json::JsonLogLayer;
 use self::rate_limit::LogRateLimitLayer;
-use super::args::{Cli, CliSubcommand};
 use super::stdio;
-
-/// The format of a node's log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum LogFormat {
-    Text,
-    Json,
-}
+use crate::parser::{Cli, CliSubcommand};
 
 /// Reports the lines that the rate limit has suppressed since its last report, when dropped.
 #[must_use = "keep the guard until the command has finished"]

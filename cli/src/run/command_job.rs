@@ -3,6 +3,7 @@
 //! The job has one stage, or with `--on-all` one for each machine. Nodes carry out `--retries`
 //! inside the workspace, so the scheduler retries a task only if it was lost or rejected.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,9 @@ use swarm_api::display::{sanitize, short_hex};
 use swarm_api::view::{NodeListEntry, RunnableCommands};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::delivery::{CommandLabel, DeliveryPlan, HaltRule, SoftwareRecord, WorkspaceJob};
-use swarm_client::environment::{EnvironmentSummary, SoftwareRecipe, record_images};
+use swarm_client::environment::{
+    BuiltEnvironment, EnvironmentSummary, SoftwareRecipe, record_images,
+};
 use swarm_client::in_place::new_proof;
 use swarm_client::submit::blob_to_upload;
 use swarm_jobfile::{JobFileTable, JobReadyToSign, WorkspaceAttachment};
@@ -25,7 +28,6 @@ use swarm_workspace::capture::cover_with;
 
 use super::commands::CapturedCommands;
 use super::machines::RunOnAllTarget;
-use super::part_builder::PreparedCommandJob;
 use super::software::{CommandSoftware, SHELL, SoftwareCache, recipe};
 use super::target::RunTarget;
 use crate::args::RunArgs;
@@ -454,4 +456,22 @@ fn abbreviate(words: impl Iterator<Item = impl AsRef<str>>, bytes_max: usize) ->
         }
     }
     text
+}
+
+/// A job of commands that is ready to be submitted.
+pub(super) struct PreparedCommandJob {
+    pub(super) plan: JobReadyToSign,
+    pub(super) workspace: Arc<WorkspaceJob>,
+    pub(super) environment: BuiltEnvironment,
+    /// The files with the blocks of `--pipe`.
+    pub(super) blocks: Vec<PathBuf>,
+}
+
+impl PreparedCommandJob {
+    /// Frees the space of the blocks, once the node has them.
+    pub(super) fn remove_blocks(&self) {
+        for path in &self.blocks {
+            let _removed_with_their_directory = std::fs::remove_file(path);
+        }
+    }
 }

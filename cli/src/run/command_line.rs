@@ -6,8 +6,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, Parser as _};
 use swarm_api::{ApiError, ErrorCode};
 
-use crate::args::Cli;
 use crate::help::{command_with_short_help, full_help};
+use crate::parser::Cli;
 
 /// Parses the arguments of the process. Exits on `--help` and on the usage errors that clap
 /// reports.

@@ -17,7 +17,8 @@ use swarm_workspace::state::TEMPORARY_DIRECTORY_PREFIX;
 use tempfile::TempDir;
 
 use super::calling_shell::dialect_warnings;
-use super::commands::{CommandList, warn};
+use super::command_list::CommandList;
+use super::commands::warn;
 use super::input_reader::InputReader;
 use super::private_items::{
     reject_parsed_file_names, reject_private_items, reject_replaced_file_names,

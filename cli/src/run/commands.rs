@@ -15,31 +15,17 @@ use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
 use swarm_client::{capture_error, library_error};
 use swarm_parallel::ExpandedCommand;
-use swarm_protocol::Hash;
 use swarm_workspace::capture::{
     CaptureProgress, CaptureRequest, CapturedEnvironment, CapturedWorkspace, CommandToCapture,
     EnvironmentRequest, PartCapture, SoftwareSource, capture, capture_in_place,
-    programs_and_scripts,
 };
 
-use super::program::ITEMS_SEPARATOR;
+use super::command_list::CommandList;
 use super::software::SubmitterShell;
 use super::target::RunTarget;
 use super::url_items::UrlItems;
 use crate::args::RunArgs;
 use crate::terminal;
-
-/// How many commands decide under which key the needs of a job are remembered.
-const IDENTIFYING_COMMANDS_MAX: usize = 100;
-
-/// The command lines of a job, in order.
-pub(super) struct CommandList {
-    pub(super) expanded: Vec<ExpandedCommand>,
-    /// The limit of `--jobs`.
-    pub(super) concurrency: Option<u32>,
-    /// Whether all commands form one task, so that each sees what the earlier ones wrote.
-    pub(super) is_sequential: bool,
-}
 
 /// Command lines with everything that is sent for them.
 pub(super) struct CapturedCommands<'a> {
@@ -47,35 +33,6 @@ pub(super) struct CapturedCommands<'a> {
     pub(super) shell: &'a SubmitterShell,
     pub(super) environment: CapturedEnvironment,
     pub(super) workspace: CapturedWorkspace,
-}
-
-impl CommandList {
-    /// The first word of the command, or of the first command if they are the items.
-    pub(super) fn program_name(&self, args: &RunArgs) -> String {
-        let given = args.words.first().map(|word| word.to_string_lossy());
-        let line = given
-            .filter(|word| !word.starts_with(ITEMS_SEPARATOR))
-            .or_else(|| {
-                let first = super::dry_run::render(self.expanded.first()?, 1);
-                Some(String::from_utf8_lossy(&first).into_owned().into())
-            });
-        let line = line.unwrap_or_default();
-        line.split_whitespace().next().unwrap_or_default().into()
-    }
-
-    /// Identifies the programs and scripts of the first commands, whatever their arguments.
-    pub(super) fn needs_key(&self) -> String {
-        let first = self.expanded.iter().take(IDENTIFYING_COMMANDS_MAX);
-        let names = first.flat_map(|it| programs_and_scripts(&super::dry_run::render(it, 1)));
-        let names = Vec::from_iter(BTreeSet::from_iter(names));
-        Hash::of(&names.join(&b' ')).to_hex()
-    }
-
-    /// The commands of each task.
-    pub(super) fn tasks(&self) -> impl Iterator<Item = &[ExpandedCommand]> {
-        let commands_per_task = if self.is_sequential { usize::MAX } else { 1 };
-        self.expanded.chunks(commands_per_task)
-    }
 }
 
 impl<'a> CapturedCommands<'a> {

@@ -14,7 +14,7 @@ use swarm_client::follow::StalledJobMonitor;
 use swarm_protocol::workspace::{DirectoryListing, EntryKind, FileContent};
 use tokio::time::{sleep, timeout};
 
-use super::part_builder::PreparedCommandJob;
+use super::command_job::PreparedCommandJob;
 use super::target::{RunTarget, unschedulable_reason};
 use crate::args::{GlobalArgs, RunArgs};
 use crate::submit::print_submitted;

@@ -5,10 +5,9 @@ use swarm_api::ApiError;
 use swarm_api::display::{format_bytes, pluralize, sanitize};
 use swarm_client::environment::find_on_search_path;
 use swarm_environment::ShipPolicy;
-use swarm_parallel::ExpandedCommand;
-use swarm_protocol::workspace::WorkspaceCommand;
 
-use super::commands::{CapturedCommands, CommandList};
+use super::command_list::{CommandList, render};
+use super::commands::CapturedCommands;
 use super::software::preview_programs;
 use super::target::RunTarget;
 use crate::args::RunArgs;
@@ -100,13 +99,4 @@ pub(super) fn print_software(
         stderr_line!("  {path}");
     }
     Ok(())
-}
-
-/// Returns a command's line, as the user has written it.
-pub(super) fn render(command: &ExpandedCommand, slot_number: usize) -> Vec<u8> {
-    let command = WorkspaceCommand {
-        line: command.line[command.prelude_len..].to_vec(),
-        ..WorkspaceCommand::default()
-    };
-    command.render(slot_number)
 }

@@ -10,6 +10,7 @@
 mod calling_shell;
 mod command_job;
 mod command_line;
+mod command_list;
 mod command_source;
 mod commands;
 mod detach;
@@ -45,12 +46,13 @@ use swarm_client::submit::{SubmissionMode, upload_and_submit};
 use tokio::signal::unix::SignalKind;
 use tokio::time::timeout;
 
+use self::command_job::PreparedCommandJob;
 pub(crate) use self::command_line::parse_command_line;
 use self::command_source::{GATHERING_TIME_MAX, report_no_items};
 pub(crate) use self::commands::node_dir_pattern;
 use self::later_parts::PartSubmitter;
 use self::pacing::{PART_COMMANDS_MAX, PartPacer};
-use self::part_builder::{PartBuilder, PreparedCommandJob};
+use self::part_builder::PartBuilder;
 use self::target::RunTarget;
 use crate::args::{GlobalArgs, RunArgs};
 use crate::exit::is_ignored;

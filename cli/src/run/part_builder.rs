@@ -1,32 +1,20 @@
 //! Turns the next commands of a run into a job: captures their files, and adds their software.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_api::display::short_hex;
 use swarm_api::{ApiError, ErrorCode};
-use swarm_client::delivery::{RUN_TASKS_MAX, WorkspaceJob};
-use swarm_client::environment::BuiltEnvironment;
-use swarm_jobfile::JobReadyToSign;
+use swarm_client::delivery::RUN_TASKS_MAX;
 use swarm_workspace::capture::{PartCapture, RunChanges};
 
-use super::command_job::{CommandJobBuilder, FirstPart, PartPlace};
+use super::command_job::{CommandJobBuilder, FirstPart, PartPlace, PreparedCommandJob};
 use super::command_source::CommandSource;
 use super::commands::CapturedCommands;
 use super::dry_run;
 use super::software::{SoftwareCache, SubmitterShell};
 use super::target::RunTarget;
 use crate::args::RunArgs;
-
-/// A job of commands that is ready to be submitted.
-pub(super) struct PreparedCommandJob {
-    pub(super) plan: JobReadyToSign,
-    pub(super) workspace: Arc<WorkspaceJob>,
-    pub(super) environment: BuiltEnvironment,
-    /// The files with the blocks of `--pipe`.
-    pub(super) blocks: Vec<PathBuf>,
-}
 
 /// Builds the jobs of one run. All calls block.
 pub(super) struct PartBuilder {
@@ -138,14 +126,5 @@ impl PartBuilder {
             false => dry_run::print_software(args, &builder.captured)?,
         }
         Ok(())
-    }
-}
-
-impl PreparedCommandJob {
-    /// Frees the space of the blocks, once the node has them.
-    pub(super) fn remove_blocks(&self) {
-        for path in &self.blocks {
-            let _removed_with_their_directory = std::fs::remove_file(path);
-        }
     }
 }

@@ -9,7 +9,7 @@ use swarm_api::ErrorCode;
 use super::program::{reject_non_commands, with_interpreter};
 use super::software::SubmitterShell;
 use super::*;
-use crate::args::{Cli, CliSubcommand};
+use crate::parser::{Cli, CliSubcommand};
 
 #[test]
 fn everything_after_the_first_word_belongs_to_the_command() {

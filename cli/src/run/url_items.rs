@@ -19,7 +19,7 @@ use swarm_remote::{DownloadError, RemoteClient, is_url, mirror_path, redact_url}
 use swarm_workspace::capture::{CapturedWorkspace, DownloadedFile};
 use tokio::runtime::Handle;
 
-use super::commands::CommandList;
+use super::command_list::CommandList;
 use crate::args::RunArgs;
 use crate::terminal;
 

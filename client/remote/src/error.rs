@@ -6,12 +6,10 @@
 use std::error::Error;
 use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use reqwest::StatusCode;
 use reqwest::header::HeaderMap;
-
-use crate::retry::retry_after;
+use reqwest::{StatusCode, header};
 
 /// Maximum length of text from a server or an archive in a message.
 const EXCERPT_CHARS_MAX: usize = 200;
@@ -233,4 +231,16 @@ pub(crate) fn excerpt(text: &str) -> String {
 
 fn status_text(code: u16) -> String {
     StatusCode::from_u16(code).map_or_else(|_| code.to_string(), |it| it.to_string())
+}
+
+/// The value of `Retry-After`, which is a number of seconds or a date.
+pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    if let Ok(seconds) = text(header::RETRY_AFTER)?.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    // This machine's clock may differ from the server's.
+    let now = date(header::DATE).unwrap_or_else(SystemTime::now);
+    date(header::RETRY_AFTER)?.duration_since(now).ok()
 }

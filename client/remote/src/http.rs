@@ -19,7 +19,7 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 
 use crate::cache::CachedBlob;
-use crate::client::{ClientContext, DownloadProgress, redact_url};
+use crate::context::{ClientContext, DownloadProgress, redact_url};
 use crate::digest::Sha256Digest;
 use crate::error::{TransferFailure, root_cause};
 use crate::retry::with_retries;

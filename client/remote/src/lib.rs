@@ -10,6 +10,7 @@
 
 mod cache;
 mod client;
+mod context;
 mod digest;
 mod error;
 mod http;
@@ -19,7 +20,8 @@ mod s3;
 mod settings;
 
 pub use cache::RemoteFile;
-pub use client::{DownloadProgress, RemoteClient, is_url, mirror_path, redact_url};
+pub use client::{RemoteClient, is_url, mirror_path};
+pub use context::{DownloadProgress, redact_url};
 pub use error::{DownloadError, TransferFailure, UploadError};
 pub use image::{ImageError, ImageFailure, ImagePlatform, ImageSource, PulledImage};
 pub use s3::ExistingObject;

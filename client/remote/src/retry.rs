@@ -4,11 +4,9 @@
 //! - no request is repeated earlier than `Retry-After` allows (RFC 9110, section 10.2.3);
 //! - the pauses of one transfer stay within `RemoteSettings::retry_wait_max`.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use reqwest::header::{self, HeaderMap};
-
-use crate::client::{ClientContext, DownloadProgress};
+use crate::context::{ClientContext, DownloadProgress};
 use crate::error::TransferFailure;
 
 /// The retries for a server that has never answered, which usually means a wrong address or no network.
@@ -66,16 +64,4 @@ pub(crate) async fn with_retries<T, E: AttemptError, F: Future<Output = Result<T
         retries += 1;
         backoff = (backoff * 2).clamp(NOTICEABLE_DELAY, DELAY_MAX);
     }
-}
-
-/// The value of `Retry-After`, which is a number of seconds or a date.
-pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let text = |name| headers.get(name)?.to_str().ok();
-    let date = |name| httpdate::parse_http_date(text(name)?).ok();
-    if let Ok(seconds) = text(header::RETRY_AFTER)?.parse() {
-        return Some(Duration::from_secs(seconds));
-    }
-    // This machine's clock may differ from the server's.
-    let now = date(header::DATE).unwrap_or_else(SystemTime::now);
-    date(header::RETRY_AFTER)?.duration_since(now).ok()
 }

@@ -56,7 +56,7 @@ pub use self::changes::{
 pub use self::fetch::{attach_to_commands, below, unread_input_error};
 pub use self::joblog::check_job_log;
 pub use self::misses::{CONTINUATIONS_MAX, wait_until_ended};
-pub use self::part_queue::{Detachment, PartJob, PartQueue, RunLoad};
+pub use self::part_queue::{Detachment, PartQueue, RunLoad};
 pub use self::part_submission::submit_part;
 pub use self::problems::abbreviate_item;
 pub use self::project_record::{ProjectRecord, resolve_without};
@@ -64,7 +64,9 @@ pub use self::running_tasks::{DetachCheck, check_before_detaching};
 pub use self::session::{DeliveryRole, DeliverySession, UserInterrupt};
 pub use self::software_record::SoftwareRecord;
 pub(crate) use self::state::remove_expired_records;
-pub use self::state::{all_trash_directories, record_submission, state_directory, trash_directory};
+pub use self::state::{
+    PartJob, all_trash_directories, record_submission, state_directory, trash_directory,
+};
 use crate::environment::{EnvironmentSummary, SoftwareRecipe};
 use crate::follow::TaskId;
 use crate::selector::TaskSelection;

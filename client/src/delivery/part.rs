@@ -19,10 +19,11 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::misses::{Continuation, MissDecision, MissResolver, MissesByTask, wait_until_ended};
-use super::part_queue::{ActivePart, Detachment, PartJob};
+use super::part_queue::{ActivePart, Detachment};
 use super::part_results::PartResults;
 use super::running_tasks::{POLLED_TASKS_MAX, find_running_misses};
 use super::session::{CANCEL_TIMEOUT, RunningSession, StopCause};
+use super::state::PartJob;
 use super::worker::{UnresolvedMisses, WorkerRequest, is_resolvable};
 use super::{DeliveryRole, WorkspaceJob};
 use crate::follow::{

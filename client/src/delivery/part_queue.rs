@@ -17,20 +17,9 @@ use tokio::sync::{Mutex, Notify};
 use super::WorkspaceJob;
 use super::misses::wait_until_ended;
 use super::part_results::PartCounters;
+use super::state::PartJob;
 use super::worker::WorkerSignals;
 use crate::SwarmClient;
-
-/// A job that is a part of a run.
-pub struct PartJob {
-    pub job: Arc<WorkspaceJob>,
-    /// The job's short id.
-    pub id: String,
-    pub full_id: String,
-    /// Whether the job is known to be replicated.
-    pub is_acknowledged: bool,
-    /// Tasks have not missed a file that was created after this time.
-    pub submitted_at: SystemTime,
-}
 
 /// The parts of one run.
 pub struct PartQueue {

@@ -7,7 +7,8 @@
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use swarm_api::replace_file_durably;
@@ -17,7 +18,7 @@ use swarm_workspace::state::{
     create_state_directory, fallback_state_directory, own_state_directories,
 };
 
-use super::{PartJob, WorkspaceJob};
+use super::WorkspaceJob;
 use crate::files::apply::{ApplyOptions, Destination};
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 
@@ -245,6 +246,18 @@ pub(super) fn state_error(path: &Path, error: &io::Error) -> ApiError {
     let context = format!("cannot keep the state of the run in `{}`", path.display());
     ApiError::with_cause(ErrorCode::Failed, &context, error)
         .hint("set `XDG_STATE_HOME` to a writable directory")
+}
+
+/// A job that is a part of a run.
+pub struct PartJob {
+    pub job: Arc<WorkspaceJob>,
+    /// The job's short id.
+    pub id: String,
+    pub full_id: String,
+    /// Whether the job is known to be replicated.
+    pub is_acknowledged: bool,
+    /// Tasks have not missed a file that was created after this time.
+    pub submitted_at: SystemTime,
 }
 
 #[cfg(test)]

@@ -17,9 +17,11 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
-use super::apply::{interruption_point, with_suffix};
 use super::attributes::{FileAttributes, FileOwner};
 use super::compound::journals_of;
+
+/// The longest file name that common file systems accept, in bytes.
+pub(super) const NAME_BYTES_MAX: usize = 255;
 
 /// Maximum number of cached directory descriptors, well below macOS's default limit of 256.
 const OPEN_DIRECTORIES_MAX: usize = 64;
@@ -598,4 +600,27 @@ fn sync_file(file: &File) -> io::Result<()> {
         Err(Errno::INVAL | Errno::NOTSUP) => Ok(()),
         result => Ok(result?),
     }
+}
+
+/// Marks a state in which the process may be killed. Tests stop at each of them in turn.
+pub(super) fn interruption_point() {
+    #[cfg(test)]
+    super::fixture::interrupt_if_due();
+}
+
+/// The sibling of `path` whose name ends with `suffix`, shortened to [`NAME_BYTES_MAX`].
+pub(in crate::files) fn with_suffix(
+    path: &WorkspacePath,
+    suffix: &str,
+) -> io::Result<WorkspacePath> {
+    let name = path.file_name().unwrap_or_default();
+    let mut len = name.len().min(NAME_BYTES_MAX - suffix.len());
+    // Some file systems refuse a name that ends within a UTF-8 sequence, which has up to 4 bytes.
+    let len_min = len.saturating_sub(3);
+    while len > len_min && name.get(len).is_some_and(|byte| byte & 0xc0 == 0x80) {
+        len -= 1;
+    }
+    let parent = path.parent().unwrap_or_else(WorkspacePath::root);
+    let sibling = parent.join(&[&name[..len], suffix.as_bytes()].concat());
+    sibling.map_err(io::Error::other)
 }

@@ -4,5 +4,6 @@
 
 pub mod capture;
 pub mod leases;
+pub mod quiet_open;
 pub mod selector;
 pub mod state;

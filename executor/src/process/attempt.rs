@@ -25,17 +25,15 @@ use swarm_protocol::limits::OUTPUTS_BYTES_MAX;
 use swarm_protocol::{AttemptLimits, AttemptStatus, FreezerState, ResourceUsage};
 
 use super::AttemptDirs;
-use super::backend::MemoryReservation;
 use super::checkpoint::{AttemptCheckpointing, CHECKPOINT_POLL_INTERVAL, RunningCommand};
+use super::options::MemoryReservation;
 use super::processes::{SandboxCommand, SandboxProcesses, poll_readable};
-use super::suspension::CommandFreezer;
+use super::suspension::{CommandFreezer, LIMIT_CHECK_INTERVAL};
 use super::usage::{self, DeletedOpenFileBytes};
 use crate::backend::StoppableProcess;
 use crate::task::{CapturedStreamSize, FinishedTask};
 use crate::wasm::isolate_abstract_sockets;
 
-/// Interval between checks of a command's resource limits.
-pub const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Disk usage is slower to measure than memory, so it is measured only once per this many checks.
 const CHECKS_PER_FILE_SCAN: u32 = 10;
 /// Time between SIGTERM and SIGKILL, in which a command can save its work.

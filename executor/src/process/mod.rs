@@ -41,6 +41,7 @@ mod host_directories;
 mod host_files;
 mod in_place;
 mod network;
+mod options;
 mod persistent_worker;
 mod probe;
 mod proc_file;
@@ -73,10 +74,8 @@ use swarm_protocol::{
 };
 
 pub use self::allowed::{AllowCommandsFlag, ParseAllowCommandsError};
-pub use self::attempt::{LIMIT_CHECK_INTERVAL, NativeCommandAttempt};
-pub use self::backend::{
-    MemoryReservation, ProcessBackend, ProcessBackendOptions, ProcessReuseMode,
-};
+pub use self::attempt::NativeCommandAttempt;
+pub use self::backend::{ProcessBackend, ProcessReuseMode};
 pub use self::bubblewrap::{
     BUBBLEWRAP_BUNDLE_DIRECTORY, BUBBLEWRAP_BUNDLE_LOADER, BUBBLEWRAP_BUNDLE_PROGRAM,
     find_installed_bubblewrap,
@@ -89,10 +88,12 @@ pub use self::file_list::{FileListCounter, FileListLimit, FileListTooLarge};
 pub use self::host_directories::SandboxHostMount;
 use self::host_directories::resolve;
 pub use self::in_place::{InPlaceDirectory, InPlaceRefusal, InPlaceRequest, InPlaceStartError};
+pub use self::options::{MemoryReservation, ProcessBackendOptions};
 pub use self::persistent_worker::PersistentWorker;
 pub use self::probe::{SandboxUnavailable, probe_sandbox};
 pub use self::sandbox::TASK_INPUTS_MOUNT;
 use self::sandbox::{AttemptDirs, Sandbox};
+pub use self::suspension::LIMIT_CHECK_INTERVAL;
 pub use self::workspace::{
     BlobLocator, ChangeArchive, LiveAccessLog, PackIndex, WORKER_DIRECTORY, WorkspaceDefinition,
     WorkspaceError, WorkspaceProgram,

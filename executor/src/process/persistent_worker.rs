@@ -35,13 +35,13 @@ use rustix::io::ioctl_fionread;
 use swarm_protocol::AttemptStatus;
 
 use super::attempt::{
-    LIMIT_CHECK_INTERVAL, NativeCommandAttempt, OutputPipeCopier, ProcessLimits, UsageBaseline,
-    capture_output, checkpointed_pipes,
+    NativeCommandAttempt, OutputPipeCopier, ProcessLimits, UsageBaseline, capture_output,
+    checkpointed_pipes,
 };
 use super::capture_directory::CaptureDirectory;
 use super::network::NetworkMonitor;
 use super::processes::{SandboxCommand, SandboxProcesses, poll_readable};
-use super::suspension::ProcessSuspendMethod;
+use super::suspension::{LIMIT_CHECK_INTERVAL, ProcessSuspendMethod};
 use super::trace::AccessRecorder;
 use super::workspace::WorkspaceState;
 use super::{AttemptDirs, SandboxedProgram};

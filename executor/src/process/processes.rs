@@ -31,7 +31,7 @@ use swarm_protocol::{EnvName, EnvValue};
 use super::cgroup::Cgroup;
 use super::first_pid::randomize_first_pid;
 use super::network::NetworkMonitor;
-use super::sandbox::SetuidPolicy;
+use super::seccomp::SetuidPolicy;
 use super::trace::{AccessRecorder, SandboxTracer};
 use super::{THREADS_MAX, seccomp, usage};
 use crate::priority::{self, TaskPriority};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use swarm_protocol::{EnvName, EnvValue};
 
 use super::cgroup::Cgroup;
-use super::sandbox::SetuidPolicy;
+use super::seccomp::SetuidPolicy;
 
 pub(crate) struct SandboxCommand {
     pub(super) command: Command,

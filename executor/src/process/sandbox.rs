@@ -27,6 +27,7 @@ use super::environment::EnvironmentMountKind;
 #[cfg(target_os = "linux")]
 use super::host_files;
 use super::processes::SandboxCommand;
+use super::seccomp::SetuidPolicy;
 use super::{SYSTEM_BIN_DIRS, SandboxHostMount, SandboxedProgram};
 
 /// The bubblewrap options common to all sandboxes.
@@ -126,16 +127,6 @@ pub(crate) struct Sandbox {
     pub(super) supports_tmpfs_size: bool,
     /// Why commands cannot be traced, if they cannot.
     pub(super) tracing_failure: Option<String>,
-}
-
-/// Whether a command may give files the setuid or setgid bit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SetuidPolicy {
-    /// The command writes only under the data directory, which other users cannot enter.
-    Allowed,
-    /// The command writes to a shared directory, where any user could run such a file with the
-    /// privileges of the node's user.
-    Denied,
 }
 
 /// The identity of the processes in a sandbox. On the host, they run as the node's user.

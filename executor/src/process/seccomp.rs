@@ -4,8 +4,17 @@
 //! Invariant: the rules also apply to 32-bit programs. The filter is assembled by hand for that
 //! reason: `seccompiler` supports one architecture per filter, and kills programs of any other.
 
-use super::sandbox::SetuidPolicy;
 use super::trace::syscalls::{LOCK_COMMANDS, SyscallWidth, TracedCall};
+
+/// Whether a command may give files the setuid or setgid bit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SetuidPolicy {
+    /// The command writes only under the data directory, which other users cannot enter.
+    Allowed,
+    /// The command writes to a shared directory, where any user could run such a file with the
+    /// privileges of the node's user.
+    Denied,
+}
 
 // Offsets in `seccomp_data`. Each argument has 8 bytes, of which the rules read the lower half.
 const NUMBER_OFFSET: u32 = 0;

@@ -10,11 +10,13 @@ use std::{fs, thread};
 use procfs_core::process::Stat;
 use swarm_protocol::{AttemptStatus, FreezerState};
 
-use super::attempt::LIMIT_CHECK_INTERVAL;
 use super::cgroup::Cgroup;
 use super::proc_file::read_proc_file;
 use super::processes::SandboxProcesses;
 use super::usage;
+
+/// Interval between checks of a command's resource limits.
+pub const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long freezing may take. Each process has to be scheduled once, and to leave its current
 /// system call.

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use swarm_protocol::AttemptStatus;
 
-use super::host::{WasmHostExit, WasmHostHandle, is_timeout};
+use super::exit::WasmHostExit;
+use super::host::{WasmHostHandle, is_timeout};
 use super::message::{WasmHostRequest, WasmHostResponse, WasmProgram};
 use crate::backend::{
     Backend, BatchProgressListener, StoppableProcess, TaskBatchExecutionError, TaskDirectories,

@@ -13,9 +13,9 @@ use wasmtime_wasi::async_trait;
 use wasmtime_wasi::cli::{IsTerminal, StdoutStream};
 use wasmtime_wasi::p2::{OutputStream, Pollable, StreamError, StreamResult};
 
+use super::limits::GuestAbortReason;
 use crate::task::CapturedStreamSize;
 use crate::wasm::disk_reserve::MinFreeDiskSpaceEnforcer;
-use crate::wasm::guest::GuestAbortReason;
 
 /// The number of bytes that a stream accepts per call. wasmtime splits writes into 4 KiB chunks
 /// anyway.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::{Hash, WasmModuleProgram};
 
+use super::limits::WASM_STACK_BYTES_MAX;
 use crate::wasm::memory::GuestMemoryCreator;
-use crate::wasm::run::WASM_STACK_BYTES_MAX;
 
 /// Options that control how a WebAssembly module is compiled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

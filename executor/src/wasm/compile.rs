@@ -9,7 +9,8 @@ use rustix::process::Resource;
 use tempfile::TempPath;
 
 use super::codegen::WasmCompileOptions;
-use super::host::{WasmHostExit, WasmHostHandle};
+use super::exit::WasmHostExit;
+use super::host::WasmHostHandle;
 use super::message::{WasmHostRequest, WasmHostResponse};
 use crate::links::{link_temporarily, relative_to_host_dir};
 

@@ -1,6 +1,6 @@
 //! Keeps guests from using up the free disk space that the node reserves.
 
-use crate::wasm::guest::GuestAbortReason;
+use super::limits::GuestAbortReason;
 
 /// The number of bytes that a guest may write between two free-space checks. Each check is a system
 /// call, and this is small compared with any reserve.

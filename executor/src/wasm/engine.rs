@@ -15,14 +15,6 @@ use crate::wasm::run::{CompiledModule, LinkedProgram};
 use crate::wasm::validate::{self, InvalidWasmModuleError};
 use crate::wasm::{data_segments, deterministic, wasi_files};
 
-/// The size of a WebAssembly memory page.
-pub(crate) const MEMORY_PAGE_BYTES: u64 = 64 * 1024;
-/// The maximum number of elements in a table. Large C++ and Go programs have tens of thousands of
-/// functions in theirs.
-pub(crate) const TABLE_ELEMENTS_MAX: usize = 100_000;
-/// The maximum number of tables in a module. Compilers emit one, or two with reference types.
-pub(crate) const TABLES_MAX: usize = 8;
-
 /// The wasmtime engine or linker could not be created.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to set up the WebAssembly engine")]

@@ -9,63 +9,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::{io, process};
 
 use parking_lot::Mutex;
-use swarm_protocol::{AttemptLimits, AttemptStatus, format_size};
 use wasmtime_wasi::cli::InputFile;
 use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::p2::bindings::sync::filesystem::types::DirectoryEntry;
 use wasmtime_wasi::p2::pipe::MemoryInputPipe;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder, WasiCtxView, WasiView};
 
+use super::limits::{GuestAbortReason, TABLE_ELEMENTS_MAX, TABLES_MAX};
 use crate::task::{TaskInvocation, TaskStdin};
 use crate::task_directory::remove_tree;
 use crate::wasm::capture::GuestOutputStream;
 use crate::wasm::deterministic::DeterministicGuestClock;
-use crate::wasm::engine::{TABLE_ELEMENTS_MAX, TABLES_MAX};
 use crate::wasm::message::WasmProgram;
 use crate::wasm::quota::FileQuota;
-
-/// The reason why the sandbox aborted a guest, raised as a wasmtime error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum GuestAbortReason {
-    #[error("memory limit reached")]
-    OutOfMemory,
-    #[error("file write limit exceeded")]
-    WriteLimitExceeded,
-    #[error("too many files created")]
-    TooManyFiles,
-    #[error("WebAssembly table size limit exceeded")]
-    TableTooLarge,
-    #[error("not enough disk space for the guest's output")]
-    DiskFull,
-    #[error("the component tried to use the network, which WebAssembly tasks cannot reach")]
-    Network,
-}
-
-impl GuestAbortReason {
-    /// Returns the attempt status to report, with a message that names the exceeded limit.
-    pub(crate) fn to_status(self, limits: &AttemptLimits) -> AttemptStatus {
-        match self {
-            Self::OutOfMemory => AttemptStatus::OutOfMemory,
-            Self::WriteLimitExceeded => {
-                let max = format_size(limits.outputs_bytes_max);
-                let message = format!(
-                    "more than {FILE_BYTES_FACTOR} times limits.outputs = \"{max}\" \
-                     was written to files"
-                );
-                AttemptStatus::OutputTooLarge(message)
-            }
-            Self::TooManyFiles => AttemptStatus::OutputTooLarge(format!(
-                "more than {FILES_CREATED_MAX} files and directories were created"
-            )),
-            Self::TableTooLarge => AttemptStatus::Trapped(format!(
-                "a table grew beyond the limit of {TABLE_ELEMENTS_MAX} elements"
-            )),
-            Self::Network => AttemptStatus::Trapped(self.to_string()),
-            // A full disk is not the guest's fault, and another node may have free space.
-            Self::DiskFull => AttemptStatus::Lost,
-        }
-    }
-}
 
 /// The host-side state of one guest, held in its `wasmtime::Store`.
 pub(crate) struct WasmGuestHostState {
@@ -101,12 +57,6 @@ pub(crate) enum WasmGuestSetupError {
 /// Another name of a working directory. Go matches preopened directories as string prefixes, so in `/`
 /// its `output.txt` would be `/out/put.txt`.
 const WORKING_DIR_ALIAS: &str = "/.work";
-/// A guest may write this multiple of its output limit, because it may rewrite files and delete
-/// temporary ones.
-pub(crate) const FILE_BYTES_FACTOR: u64 = 4;
-/// The maximum number of files that a guest may create: 100 times the number of outputs that it may
-/// declare.
-pub(crate) const FILES_CREATED_MAX: u32 = 100_000;
 
 impl WasmGuestHostState {
     /// Creates the state for one task. If `opens_files` is set, the guest gets a private directory

@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Signal, kill_process};
 use swarm_protocol::{FreezerState, Hash, JobId};
 
+use super::exit::WasmHostExit;
 use super::message::{WasmHostKernelProtections, WasmHostRequest, WasmHostResponse, receive, send};
 use super::wasm_host::{CAPTURE_FILES, run_wasm_host};
 use crate::backend::{StoppableProcess, TaskDirectories};
@@ -510,55 +511,6 @@ pub(super) fn is_timeout(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
     )
-}
-
-/// How a wasm host process exited.
-#[derive(Debug)]
-pub enum WasmHostExit {
-    /// The node stopped the host deliberately.
-    Stopped,
-    /// The host exited by itself or was killed by the OS.
-    Died {
-        /// The signal that terminated the process, if any.
-        signal: Option<i32>,
-        /// The error message that the process wrote to stderr.
-        message: String,
-    },
-}
-
-impl std::fmt::Display for WasmHostExit {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Stopped => f.write_str("stopped by the node"),
-            Self::Died {
-                signal: Some(libc::SIGKILL),
-                ..
-            } => f.write_str(
-                "killed by SIGKILL, probably for exceeding the available memory \
-                 (`swarm start --memory`)",
-            ),
-            Self::Died {
-                signal: Some(signal),
-                message,
-            } if message.is_empty() => {
-                write!(f, "terminated by signal {signal}")
-            }
-            Self::Died {
-                signal: Some(signal),
-                message,
-            } => {
-                write!(f, "terminated by signal {signal}: {message}")
-            }
-            Self::Died {
-                signal: None,
-                message,
-            } if message.is_empty() => f.write_str("exited without an error message"),
-            Self::Died {
-                signal: None,
-                message,
-            } => f.write_str(message),
-        }
-    }
 }
 
 /// The child process of a wasm host, killed on drop.

@@ -3,8 +3,8 @@
 use wasmparser::types::{EntityType, Types};
 use wasmparser::{Parser, Payload, Validator, WasmFeatures};
 
+use super::limits::MEMORY_PAGE_BYTES;
 use crate::wasm::component;
-use crate::wasm::engine::MEMORY_PAGE_BYTES;
 use crate::wasm::validate::{self, InvalidWasmModuleError, is_supported_import, sanitize_name};
 
 /// The maximum number of imports, and of exports, that are listed.

@@ -22,9 +22,11 @@ mod data_segments;
 mod deterministic;
 mod disk_reserve;
 mod engine;
+mod exit;
 mod guest;
 mod host;
 mod inspect;
+mod limits;
 mod memory;
 mod message;
 mod quota;
@@ -39,12 +41,13 @@ pub use codegen::WasmCompileOptions;
 pub use compile::{COMPILE_CPU_TIME_MAX, CompileOutcome, WasmCompileLimits};
 pub use confine::isolate_abstract_sockets;
 pub use engine::{WasmEngine, WasmEngineInitError};
+pub use exit::WasmHostExit;
 pub use host::{
-    INPUTS_DIR, WasmHostError, WasmHostExit, WasmHostHandle, WasmHostProcess,
-    WasmHostProcessCounts, WasmHostProcessPool, WasmHostTenant, probe_protections,
-    run_wasm_host_if_requested,
+    INPUTS_DIR, WasmHostError, WasmHostHandle, WasmHostProcess, WasmHostProcessCounts,
+    WasmHostProcessPool, WasmHostTenant, probe_protections, run_wasm_host_if_requested,
 };
 pub use inspect::{WasmImport, WasmModuleInfo};
+pub use limits::WASM_STACK_BYTES_MAX;
 pub use message::{WasmHostKernelProtections, WasmProgram};
-pub use run::{CompiledModule, WASM_STACK_BYTES_MAX};
+pub use run::CompiledModule;
 pub use validate::InvalidWasmModuleError;

@@ -1,7 +1,7 @@
 //! How much more a guest may write to files, which keeps it from filling the disk while it runs.
 
+use super::limits::{FILE_BYTES_FACTOR, FILES_CREATED_MAX, GuestAbortReason};
 use crate::wasm::disk_reserve::MinFreeDiskSpaceEnforcer;
-use crate::wasm::guest::{FILE_BYTES_FACTOR, FILES_CREATED_MAX, GuestAbortReason};
 use crate::wasm::message::WasmProgram;
 
 /// The disk space that creating a file or writing a single byte can consume.

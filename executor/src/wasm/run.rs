@@ -8,18 +8,16 @@ use wasmtime::{ExternType, GcHeapOutOfMemory, InstancePre, Store, ThrownExceptio
 use wasmtime_wasi::I32Exit;
 use wasmtime_wasi::p2::OutputStream as _;
 
+use super::limits::{GuestAbortReason, WASM_STACK_BYTES_MAX};
 use crate::task::{FinishedTask, TaskInvocation};
 use crate::wasm::capture::GuestOutputStream;
 use crate::wasm::component::LinkedComponent;
 use crate::wasm::disk_reserve::MinFreeDiskSpaceEnforcer;
 use crate::wasm::engine::error_chain;
-use crate::wasm::guest::{GuestAbortReason, WasmGuestHostState};
+use crate::wasm::guest::WasmGuestHostState;
 use crate::wasm::message::WasmProgram;
 use crate::wasm::validate::{InvalidWasmModuleError, sanitize_name};
 
-/// The stack limit for a guest's WebAssembly frames. [`CompiledModule::run`] uses the caller's
-/// stack, so the calling thread needs twice this much, to leave space for host frames.
-pub const WASM_STACK_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum length of a trap message, which is enough for all of wasmtime's.
 const TRAP_CHARS_MAX: usize = 200;
 

@@ -7,8 +7,8 @@ use swarm_protocol::limits::MODULE_BYTES_MAX;
 use wasmparser::types::{EntityType, TypesRef};
 use wasmparser::{Parser, Validator, WasmFeatures};
 
+use super::limits::{MEMORY_PAGE_BYTES, TABLE_ELEMENTS_MAX, TABLES_MAX};
 use crate::wasm::component;
-use crate::wasm::engine::{MEMORY_PAGE_BYTES, TABLE_ELEMENTS_MAX, TABLES_MAX};
 
 /// The only namespace that modules may import from: WASI preview 1.
 pub(crate) const WASI_MODULE: &str = "wasi_snapshot_preview1";

@@ -20,8 +20,9 @@ use wasmtime_wasi::p1::wasi_snapshot_preview1::{self as wasi, WasiSnapshotPrevie
 use wasmtime_wasi::runtime::in_tokio;
 use wiggle::GuestMemory;
 
+use super::limits::GuestAbortReason;
 use crate::wasm::deterministic::{guest_slice, memory_and_state};
-use crate::wasm::guest::{GuestAbortReason, WasmGuestHostState};
+use crate::wasm::guest::WasmGuestHostState;
 use crate::wasm::validate::WASI_MODULE;
 
 /// The initial size of the buffer for a directory listing. It is doubled until the listing fits.

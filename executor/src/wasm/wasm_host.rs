@@ -18,11 +18,12 @@ use std::time::{Duration, Instant};
 
 use swarm_protocol::{AttemptStatus, Hash};
 
+use super::limits::WASM_STACK_BYTES_MAX;
 use crate::task::{FinishedTask, TaskInvocation};
 use crate::wasm::codegen::WasmCompileOptions;
 use crate::wasm::engine::WasmEngine;
 use crate::wasm::message::{WasmHostRequest, WasmHostResponse, WasmProgram, receive, send};
-use crate::wasm::run::{CompiledModule, WASM_STACK_BYTES_MAX};
+use crate::wasm::run::CompiledModule;
 use crate::wasm::{confine, memory};
 
 /// The files in a wasm host's directory that capture standard output and standard error. The node

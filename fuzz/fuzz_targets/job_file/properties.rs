@@ -25,7 +25,7 @@ pub(crate) fn check(bytes: &[u8], repository: &Path) -> bool {
         name: None,
         param_values: Vec::new(),
         // An input must not read files outside the fixtures.
-        confined: true,
+        user_files: None,
         list_memory_bytes_max: None,
         validate: &|_module, _entry| Ok(0),
         resolve: &|reference| Ok(Hash::of(reference.as_bytes())),

@@ -20,7 +20,7 @@ use super::convert;
 use super::errors::to_api_error;
 use super::nodes::{member_items, select_node, with_unseen_nodes};
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::core::clock::{rfc3339, unix_ms};
 use crate::handle::NodeHandle;
 use crate::network::relay_of;

@@ -25,9 +25,10 @@ use tokio::net::{TcpListener, TcpSocket};
 
 use super::assets::serve_asset;
 use super::listener::{HTTP_LIMITS, HttpConnection, serve};
-use super::server::ApiResult;
 use super::socket_owner;
-use super::tokens::{ApiTokenRecord, EXCHANGE_PATH, TokenStore};
+use super::state::ApiResult;
+use super::token_store::{ApiTokenRecord, TokenStore};
+use super::tokens::EXCHANGE_PATH;
 use crate::blocking::blocking;
 
 /// The HTTP port that a node tries first by default.

@@ -29,7 +29,7 @@ use swarm_store::{BlobError, BlobStore, GROUP_BYTES, GroupRange, VerifiedBlobRea
 
 use super::errors::{blob_api_error, to_api_error};
 use super::routes::{ApiRoutes, OCTET_STREAM};
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::blocking::blocking;
 use crate::handle::{NodeHandle, UserRequestError};
 

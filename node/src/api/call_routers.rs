@@ -18,7 +18,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use super::routes::{ApiRoutes, JSON_LINES};
-use super::server::ApiState;
+use super::state::ApiState;
 use crate::call_routers::{BATCH_BYTES_MAX, CallRouter, RouterEvent, StreamNumber};
 
 /// Size limit of a request's line, which has a batch in hexadecimal.

@@ -10,7 +10,7 @@ use swarm_protocol::ApiClientId;
 use tokio::net::UnixListener;
 
 use super::routes::OpenApiExtractor;
-use super::tokens::ApiTokenRecord;
+use super::token_store::ApiTokenRecord;
 
 /// The uid of the peer of a Unix socket connection, if the operating system reports it.
 #[derive(Clone, Copy)]

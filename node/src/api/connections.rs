@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::admission::node_names;
 use super::caller::{ClientIdentity, is_owner};
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::blocking::blocking;
 use crate::network::test_ssh_destination;
 use crate::saved_settings::SavedNodeSettings;

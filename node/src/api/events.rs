@@ -19,7 +19,7 @@ use swarm_api::view::StateChangeEventView;
 
 use super::jobs::resolve_job_id;
 use super::routes::{ApiRoutes, EVENT_STREAM, JSON_LINES};
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use super::tasks::append_json_line;
 use crate::core::event;
 use crate::core::event_log::EventLog;

@@ -34,7 +34,7 @@ use super::errors::to_api_error;
 use super::parts::fold_pools;
 use super::parts::{find_summary, fold_runs, wait_for_run};
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use super::storage::add_sizes;
 use super::submit::idempotency_key;
 use crate::core::clock::unix_ms;

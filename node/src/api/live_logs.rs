@@ -16,7 +16,7 @@ use swarm_protocol::{CapturedOutputContent, JobId, JobSpec, ShardId};
 use super::errors::to_api_error;
 use super::jobs::find_job;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::live_logs::TaskOutputChunkRequest;
 
 /// Maximum number of running tasks in one response: more than a person can follow.

@@ -18,7 +18,7 @@ use swarm_protocol::{CapturedOutputContent, JobId, JobSpec, JobStatus, ShardId};
 use super::errors::to_api_error;
 use super::jobs::find_job;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use super::streaming::{StreamAborted, StreamingResponseSender};
 use crate::handle::NodeHandle;
 use crate::live_logs::TaskOutputChunkRequest;

@@ -2,7 +2,6 @@
 //! bounded.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::header;
@@ -15,12 +14,11 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use swarm_api::display::variant_name;
 use swarm_api::{ApiError, ErrorCode};
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::nodes::member_items;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState, JobStateCountCache};
 use crate::handle::NodeHandle;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -154,13 +152,6 @@ fn gauges_by_state(counts: BTreeMap<String, i64>) -> SingleLabelFamily<Gauge> {
     }
     gauges
 }
-
-/// Caches the number of jobs in each state. Cheap to clone.
-#[derive(Clone, Default)]
-pub(super) struct JobStateCountCache(Arc<Mutex<Option<CachedJobCounts>>>);
-
-/// The expiry time of a cache entry, and the job counts by state.
-type CachedJobCounts = (Instant, BTreeMap<String, i64>);
 
 impl JobStateCountCache {
     async fn get(&self, node: &NodeHandle) -> BTreeMap<String, i64> {

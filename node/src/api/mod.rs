@@ -35,10 +35,12 @@ mod runs;
 mod server;
 mod socket;
 mod socket_owner;
+mod state;
 mod storage;
 mod streaming;
 mod submit;
 mod tasks;
+mod token_store;
 mod tokens;
 mod worker_pools;
 

@@ -13,7 +13,7 @@ use swarm_protocol::modules::{ModuleRegistryEntry, ModuleVersion, ModuleVersionM
 use super::convert;
 use super::errors::to_api_error;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 
 pub(super) fn routes() -> ApiRoutes {
     ApiRoutes::default()

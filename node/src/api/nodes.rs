@@ -20,7 +20,7 @@ use super::admission::admitted_nodes;
 use super::convert;
 use super::errors::to_api_error;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::blobs::collector::BlobScrubStats;
 use crate::core::clock::unix_ms;
 use crate::core::commands::ProtocolCoreCommandError;

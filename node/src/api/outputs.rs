@@ -21,7 +21,7 @@ use super::blobs::{BlobResponseStreamer, BlobSlice, serve_blob};
 use super::errors::to_api_error;
 use super::jobs::find_job;
 use super::routes::{ApiRoutes, OCTET_STREAM};
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use super::streaming::{StreamAborted, StreamingResponseSender};
 use crate::handle::{NodeHandle, UserRequestError};
 

@@ -17,7 +17,7 @@ use super::convert;
 use super::errors::to_api_error;
 use super::jobs::find_job;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use super::storage::add_sizes;
 use crate::handle::NodeHandle;
 use crate::handle::parts::{pool_name, run_of};

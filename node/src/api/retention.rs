@@ -14,7 +14,7 @@ use super::blob_names::BlobNames;
 use super::blobs::parse_blob_hash;
 use super::errors::core_api_error;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::blobs::collector::{BlobMaintenanceError, GRACE_MIN, RetainedBlob};
 use crate::blocking::blocking;
 use crate::core::clock::rfc3339;

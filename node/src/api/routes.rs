@@ -22,7 +22,7 @@ use serde_json::{Map, Value, json};
 use swarm_api::view::{StateChangeEventView, TaskRangeListEntry};
 use swarm_api::{ApiError, ProblemDetails};
 
-use super::server::ApiState;
+use super::state::ApiState;
 
 /// The media type of binary data.
 pub(super) const OCTET_STREAM: &str = "application/octet-stream";

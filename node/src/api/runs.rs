@@ -10,7 +10,7 @@ use swarm_api::view::{self, JobReplicaHolder, ListResponse, NodeMachineUsage, No
 
 use super::jobs::resolve_job_id;
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::recent_runs::TaskTimelineQuery;
 
 pub(super) fn routes() -> ApiRoutes {

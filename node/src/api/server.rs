@@ -22,10 +22,10 @@ use tokio::sync::watch;
 use super::auth::{AuthenticatedHttpListener, HttpBindError, HttpServerOptions};
 use super::blob_names::BlobNameStore;
 use super::caller::UnixSocketPeerUid;
-use super::metrics::JobStateCountCache;
 use super::routes::{ApiRoutes, openapi_document};
 use super::socket::{self, ApiSocketCreationError};
-use super::tokens::TokenStore;
+use super::state::{ApiState, JobStateCountCache};
+use super::token_store::TokenStore;
 use crate::handle::NodeHandle;
 use crate::supervisor;
 
@@ -172,18 +172,6 @@ fn remove_socket(socket: &Path) {
     }
 }
 
-#[derive(Clone)]
-pub(super) struct ApiState {
-    pub(super) handle: NodeHandle,
-    /// Set to `true` when a drain has completed and the process should exit.
-    pub(super) drained: watch::Sender<bool>,
-    pub(super) tokens: TokenStore,
-    pub(super) blob_names: BlobNameStore,
-    pub(super) job_counts: JobStateCountCache,
-    /// The dashboard's URL for a browser on this machine.
-    pub(super) dashboard: Option<String>,
-}
-
 fn routes() -> ApiRoutes {
     ApiRoutes::default()
         .get("/v1/openapi.json", "Get this OpenAPI document", openapi)
@@ -253,6 +241,3 @@ async fn to_problem_details(response: Response) -> Response {
     );
     problem
 }
-
-/// The result of an API handler.
-pub(super) type ApiResult<T> = Result<T, ApiError>;

@@ -22,7 +22,7 @@ use super::errors::to_api_error;
 use super::jobs::{has_label, job_lookup_error, resolve_job_id};
 use super::nodes::{member_items, with_unseen_nodes};
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::core::clock::{rfc3339, unix_ms};
 use crate::handle::NodeHandle;
 use crate::handle::job_data::HeldBytes;

@@ -38,7 +38,7 @@ use super::caller::{ClientIdentity, is_owner};
 use super::errors::to_api_error;
 use super::nodes::{member_items, with_unseen_nodes};
 use super::routes::ApiRoutes;
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use crate::blocking::blocking;
 use crate::handle::{IdempotencyKey, NodeHandle, SCRATCH_DIR, SubmissionOptions};
 
@@ -342,7 +342,7 @@ impl UploadedJobFile {
             JobFileFormat::Json => jobfile::parse_json(&text, &dir, "job.json", options),
         };
         handle
-            .load_job_file(self.parameters.clone(), true, read)
+            .load_job_file(self.parameters.clone(), read)
             .await
             .map_err(|error| job_file_api_error(&error))
     }

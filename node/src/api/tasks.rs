@@ -20,7 +20,7 @@ use super::convert;
 use super::errors::to_api_error;
 use super::jobs::{find_job, poll_timeout, resolve_job_id, wait_for_job};
 use super::routes::{ApiRoutes, JSON_LINES};
-use super::server::{ApiResult, ApiState};
+use super::state::{ApiResult, ApiState};
 use super::streaming::{StreamAborted, StreamingResponseSender};
 use crate::handle::elements::{LABELLED_TASKS_MAX, LabelSelection};
 use crate::handle::follow::FinishedTaskFollower;

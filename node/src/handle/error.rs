@@ -14,7 +14,10 @@ use swarm_store::BlobError;
 use crate::blobs::{BlobUnavailable, ListTooLarge, ReadListError};
 use crate::core::commands::ProtocolCoreCommandError;
 use crate::core::reused_results::REUSED_RESULTS_BYTES_MAX;
-use crate::handle::reuse::REUSE_TASKS_MAX;
+
+/// The most tasks in a job with reuse, and in the jobs that are searched. Their keys take about
+/// 200 MB of memory.
+pub(crate) const REUSE_TASKS_MAX: u64 = 1_000_000;
 
 /// An error from a user command on a node.
 #[derive(Debug, thiserror::Error)]

@@ -61,11 +61,10 @@ type SubmissionOutcome = Shared<BoxFuture<'static, Result<(), ProtocolCoreComman
 
 impl NodeHandle {
     /// Parses a job file with the given parameters, resolving published modules through this node.
-    /// If `confined`, the job file may reference only files uploaded with it.
+    /// The job file may reference only files uploaded with it.
     pub(crate) async fn load_job_file(
         &self,
         parameters: Vec<(String, String)>,
-        confined: bool,
         read: impl FnOnce(&JobFileLoadOptions<'_>) -> Result<JobReadyToSign, JobFileError>
         + Send
         + 'static,
@@ -78,7 +77,7 @@ impl NodeHandle {
             read(&JobFileLoadOptions {
                 name: None,
                 param_values: parameters,
-                confined,
+                user_files: None,
                 list_memory_bytes_max: Some(node.list_memory_limit.memory_bytes()),
                 validate,
                 resolve: &resolve,

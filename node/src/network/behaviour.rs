@@ -19,8 +19,6 @@ use super::ssh::SshRoutes;
 use super::streams::{self, StreamProtocols};
 use super::{NetworkStartError, relays, transport};
 
-/// The agent name and version sent in libp2p's identify protocol.
-pub(super) const AGENT: &str = concat!("swarm/", env!("CARGO_PKG_VERSION"));
 /// A connection without any stream is closed after this time. A link's control stream keeps its
 /// connection open.
 const IDLE_MAX: Duration = Duration::from_secs(60);

@@ -32,9 +32,11 @@ use libp2p::{Multiaddr, PeerId, Stream, Swarm, mdns};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::behaviour::AGENT;
-use super::driver::NetworkDriverCommand;
+use super::commands::NetworkDriverCommand;
 use super::rpc::{PeerRequest, encode_frame};
+
+/// The agent name and version sent in libp2p's identify protocol.
+pub(super) const AGENT: &str = concat!("swarm/", env!("CARGO_PKG_VERSION"));
 
 /// The maximum number of concurrent checks for duplicate node identities.
 pub(super) const CLONE_CHECKS_MAX: usize = 4;

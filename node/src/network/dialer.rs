@@ -12,8 +12,8 @@ use libp2p::swarm::{ConnectionId, DialError};
 use libp2p::{Multiaddr, PeerId};
 
 use super::addresses::{ADDRESSES_MAX, local_route, target_peer, without_peer};
+use super::gate;
 use super::ssh::SshRoutes;
-use super::{gate, transport};
 
 /// The delay after the first failed dial. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -302,7 +302,7 @@ fn describe_dial_error(error: &DialError) -> String {
         },
         other => other,
     };
-    transport::error_chain(last)
+    super::gate::error_chain(last)
         .last()
         .unwrap_or(last)
         .to_string()

@@ -17,7 +17,7 @@ use libp2p::swarm::{ConnectionId, DialError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, Stream, Swarm, TransportError, dcutr, identify, kad, mdns, ping};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::message::GOSSIP_BYTES_MAX;
-use swarm_protocol::{Gossip, Hash, NodeId, StoreWrite, Table, codec};
+use swarm_protocol::{Gossip, NodeId, StoreWrite, Table, codec};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -25,25 +25,23 @@ use tokio::time::{sleep, sleep_until, timeout};
 use super::addresses::{self, node_of, peer_of};
 use super::behaviour::{Behaviour, BehaviourEvent, Libp2pProtocolNames};
 use super::clones::{self, PeerProcessByConnection};
+use super::commands::{BulkStream, NetworkDriverCommand, OPEN_TIMEOUT};
 use super::dialer::{self, Dialer};
 use super::gate::{self, PeerAdmissionGate, RefusedByPeer};
 use super::hole_punching::{self, HolePunchScheduler, HolePunchStep};
 use super::join_status::{JoinRefusal, JoinRefusalCredibility, SwarmJoinTracker};
-use super::links::{ClosedPeerLink, PeerLinkTable, TransferGuard};
-use super::peer_stream::PeerStream;
+use super::links::{ClosedPeerLink, PeerLinkTable};
 use super::queries::DhtQueries;
 use super::relays::{self, RelayReservations, is_relayed};
-use super::rpc::PeerRequestHandler;
+use super::request_handler::PeerRequestHandler;
 use super::streams::{InboundStream, StreamKind};
-use super::{LinkRoute, NetworkCounters, NetworkStartError, observed_address_key, transport};
+use super::{LinkRoute, NetworkCounters, NetworkStartError, observed_address_key};
 use crate::core::commands::ProtocolCoreHandle;
 
 /// The minimum and maximum interval between checks of the dial and link timers. Each check wakes an
 /// idle node, which costs more than the check itself.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const TICK_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// The timeout for opening a stream to a peer.
-pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a shutdown may take to send the last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long shutdown waits for queued gossip to be sent, since libp2p has no event for that.
@@ -61,39 +59,6 @@ const EXTERNAL_ADDRESSES_MAX: usize = 4;
 
 /// The events of the `libp2p::Swarm`.
 pub(super) type Libp2pEvent = SwarmEvent<BehaviourEvent>;
-
-/// A stream to a peer, with the [`TransferGuard`] that keeps its connection from being closed.
-pub(super) type BulkStream = (PeerStream, TransferGuard);
-
-/// A command from a [`super::Network`] handle to the driver task.
-pub(super) enum NetworkDriverCommand {
-    Gossip(Gossip),
-    Dial(NodeId, Vec<String>),
-    /// Keep dialling a node, which need not be a member yet.
-    KeepDialling(NodeId, Vec<Multiaddr>),
-    Disconnect(NodeId),
-    ThrottleDials(bool),
-    Bootstrap(Vec<Multiaddr>),
-    DialOnce(Vec<Multiaddr>),
-    OpenStream {
-        node: NodeId,
-        reply: oneshot::Sender<BulkStream>,
-    },
-    Provide {
-        hash: Hash,
-        done: oneshot::Sender<()>,
-    },
-    Providers {
-        hash: Hash,
-        reply: oneshot::Sender<Vec<NodeId>>,
-    },
-    LinkRoutes {
-        reply: oneshot::Sender<HashMap<NodeId, LinkRoute>>,
-    },
-    Shutdown {
-        done: oneshot::Sender<()>,
-    },
-}
 
 /// The result of opening a control stream. The stream is `None` if opening failed.
 type ControlStreamResult = (PeerId, ConnectionId, Option<Stream>);
@@ -940,7 +905,7 @@ fn listen_error(address: &str, wrapped: io::Error) -> NetworkStartError {
             .downcast_ref::<io::Error>()
             .and_then(io::Error::raw_os_error)
     };
-    let system = transport::error_chain(&wrapped).filter_map(system).last();
+    let system = super::gate::error_chain(&wrapped).filter_map(system).last();
     let source = system.map_or(wrapped, io::Error::from_raw_os_error);
     NetworkStartError::Listen {
         address: address.to_owned(),

@@ -24,9 +24,9 @@ use swarm_protocol::admission::{
 use swarm_protocol::{ClientNotification, Event, NodeId, codec};
 use tokio::sync::watch;
 
+use super::NodeIdentity;
 use super::addresses::{node_of, peer_of};
 use super::clones::ProcessInstanceId;
-use super::{NodeIdentity, transport};
 use crate::core::clock::unix_ms;
 use crate::core::commands::{ProtocolCoreCommandError, ProtocolCoreHandle};
 
@@ -272,9 +272,9 @@ pub(super) fn find_refusal(error: &DialError) -> Option<(&Multiaddr, RefusedByPe
         return None;
     };
     let refused = |error: &(dyn Error + 'static)| error.downcast_ref::<RefusedByPeer>().copied();
-    tried.iter().find_map(|(address, error)| {
-        Some((address, transport::error_chain(error).find_map(refused)?))
-    })
+    tried
+        .iter()
+        .find_map(|(address, error)| Some((address, error_chain(error).find_map(refused)?)))
 }
 
 /// Sends length-prefixed messages with a single flush.
@@ -320,4 +320,21 @@ async fn receive<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<Vec<u8>> {
     let mut message = vec![0; usize::from(u16::from_be_bytes(len)).min(HANDSHAKE_BYTES_MAX)];
     stream.read_exact(&mut message).await?;
     Ok(message)
+}
+
+/// Iterates over a transport error and all the errors that it wraps.
+pub(super) fn error_chain<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |error: &&'a (dyn Error + 'static)| {
+        let error = *error;
+        // An `io::Error` does not return the error that it wraps as its source.
+        let wrapped = error
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::get_ref);
+        wrapped.map_or_else(
+            || error.source(),
+            |wrapped| Some(wrapped as &(dyn Error + 'static)),
+        )
+    })
 }

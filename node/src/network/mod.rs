@@ -39,6 +39,7 @@ mod behaviour;
 mod blobs;
 mod call_streams;
 mod clones;
+mod commands;
 mod dht;
 mod dialer;
 mod driver;
@@ -56,6 +57,7 @@ mod ports;
 mod queries;
 mod records;
 mod relays;
+mod request_handler;
 mod resolver;
 mod rpc;
 mod ssh;
@@ -109,6 +111,8 @@ pub(crate) use relays::relay_of;
 pub(crate) use rpc::{BlobPinHandoverRequest, LENGTH_REQUEST_BLOBS_MAX, PIN_REQUEST_BLOBS_MAX};
 pub(crate) use ssh::test_ssh_destination;
 
+use self::commands::{BulkStream, NetworkDriverCommand};
+use self::request_handler::PeerRequestHandler;
 use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskKey, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
 use activity::PeerActivityTracker;
@@ -117,7 +121,7 @@ use behaviour::Libp2pProtocolNames;
 use blobs::{BandwidthLimiter, BatchRequest, BlobUploader};
 use clones::{PeerProcessByConnection, ProcessInstanceId};
 use dialer::Dialer;
-use driver::{BulkStream, NetworkDriver, NetworkDriverCommand};
+use driver::NetworkDriver;
 use hole_punching::HolePunchScheduler;
 use join_status::SwarmJoinTracker;
 use links::{PeerLinkTable, PeerSendQueues};
@@ -125,7 +129,7 @@ use metrics::Libp2pMetrics;
 use queries::DhtQueries;
 use records::DhtProviderRecordStore;
 use relays::RelayReservations;
-use rpc::{PeerRequest, PeerRequestHandler, PeerResponseFrame};
+use rpc::{PeerRequest, PeerResponseFrame};
 use ssh::SshRoutes;
 
 /// The capacity of the command queue to the network driver, which never blocks.
@@ -777,7 +781,7 @@ impl Network {
             .send(NetworkDriverCommand::OpenStream { node, reply })
             .await;
         sent.map_err(|_| PeerTransferError::NotConnected)?;
-        let stream = timeout(driver::OPEN_TIMEOUT, stream)
+        let stream = timeout(commands::OPEN_TIMEOUT, stream)
             .await
             .map_err(|_| PeerTransferError::OpenTimeout)?;
         stream.map_err(|_| PeerTransferError::NotConnected)

@@ -11,7 +11,7 @@ use tokio::net::lookup_host;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::driver::NetworkDriverCommand;
+use super::commands::NetworkDriverCommand;
 
 /// The delay before a host name is resolved again after a successful lookup.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);

@@ -804,7 +804,7 @@ async fn volunteer_with_unfinished_requests_does_not_block_trusted_nodes() {
         .await
         .is_ok()
     {
-        for _ in 0..rpc::VOLUNTEER_REQUESTS_MAX / 4 {
+        for _ in 0..request_handler::VOLUNTEER_REQUESTS_MAX / 4 {
             let Ok((mut stream, guard)) = bert.network.open_stream(hub.id()).await else {
                 continue;
             };

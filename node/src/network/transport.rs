@@ -37,7 +37,7 @@ use tokio::time::timeout;
 
 use super::activity::{PeerActivityTracker, PeerLastHeardTimes};
 use super::addresses::{ip, is_public, port};
-use super::gate::PeerAdmissionGate;
+use super::gate::{PeerAdmissionGate, error_chain};
 use super::handshakes::{HANDSHAKE_TIMEOUT, HandshakeLimiter};
 use super::ssh::{SSH_DIAL_TIMEOUT, SshRoutes, SshTransport};
 
@@ -246,23 +246,6 @@ fn enable_dead_peer_detection(socket: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
     Ok(())
-}
-
-/// Iterates over a transport error and all the errors that it wraps.
-pub(super) fn error_chain<'a>(
-    error: &'a (dyn Error + 'static),
-) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |error: &&'a (dyn Error + 'static)| {
-        let error = *error;
-        // An `io::Error` does not return the error that it wraps as its source.
-        let wrapped = error
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::get_ref);
-        wrapped.map_or_else(
-            || error.source(),
-            |wrapped| Some(wrapped as &(dyn Error + 'static)),
-        )
-    })
 }
 
 /// Encrypts a new connection, performs the admission handshake, and only then starts stream

@@ -21,21 +21,12 @@ use std::time::{Duration, Instant};
 use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use swarm_executor::{LIMIT_CHECK_INTERVAL, PersistentWorker};
-use swarm_protocol::{Hash, JobId, codec};
 use tokio::sync::{oneshot, watch};
 
 use super::reservations::TaskResourceReservation;
+use super::worker_key::WorkerKey;
 use crate::blocking::blocking;
 use crate::worker_pools::{WorkerPoolId, WorkerPoolRenewals};
-
-/// A hash of a persistent worker process's startup configuration and of the user it runs for. Tasks
-/// with the same key may share a worker.
-pub(super) type WorkerKey = Hash;
-
-/// The key of the sandboxes that run a stage's command lines. No other stage shares them.
-pub(super) fn workspace_worker_key(job: JobId, stage: u16) -> WorkerKey {
-    Hash::of(&codec::encode(&(job, stage)))
-}
 
 /// A kind of resource that an idle persistent worker can hold.
 #[derive(Clone, Debug)]

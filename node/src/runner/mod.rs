@@ -42,6 +42,7 @@ mod stage;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod worker_key;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -17,8 +17,9 @@ use swarm_protocol::{EnvName, EnvValue, ResourceQuantity};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::generic_resources::{GenericResourcePool, GenericResources, ReservedResourceUnits};
-use super::idle_workers::{IdleWorkerPool, ResourceHeldByIdleProcess, WorkerKey};
+use super::idle_workers::{IdleWorkerPool, ResourceHeldByIdleProcess};
 use super::stage::PreparedStage;
+use super::worker_key::WorkerKey;
 use crate::worker_pools::WorkerPoolId;
 
 /// Memory is reserved in units of one MiB.

@@ -10,7 +10,7 @@ use swarm_protocol::JobId;
 use swarm_store::{BlobError, BlobStore, OutOfSpace, is_disk_full};
 
 use super::TaskRunner;
-use super::idle_workers::workspace_worker_key;
+use super::worker_key::workspace_worker_key;
 use crate::blobs::collector::ExecutionCaches;
 
 /// How long a task that has run waits for disk space. Another node may have space, but would have to

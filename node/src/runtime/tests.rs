@@ -349,7 +349,7 @@ async fn submit_with_retry(handle: &NodeHandle, count: u32) -> JobId {
 
 async fn parse(handle: &NodeHandle, text: String) -> Result<JobReadyToSign, JobFileError> {
     handle
-        .load_job_file(Vec::new(), false, move |options| {
+        .load_job_file(Vec::new(), move |options| {
             jobfile::parse(&text, Path::new("."), "job", options)
         })
         .await

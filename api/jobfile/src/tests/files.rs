@@ -383,7 +383,7 @@ fn module_is_checked_against_entry_point_and_memory_limit() {
         let options = JobFileLoadOptions {
             name: None,
             param_values: Vec::new(),
-            confined: false,
+            user_files: Some(crate::tests::unrestricted),
             list_memory_bytes_max: None,
             validate: &validate,
             resolve: &resolve_test_module,
@@ -414,7 +414,7 @@ fn confined_job_file_cannot_read_outside_its_directory() {
         let options = JobFileLoadOptions {
             name: None,
             param_values: Vec::new(),
-            confined: true,
+            user_files: None,
             list_memory_bytes_max: None,
             validate: &|_, _| Ok(0),
             resolve: &resolve_test_module,

@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::{Hash, OutputFileSpec, PlacementConstraint};
 
-use super::{JobFileError, JobFileLoadOptions, JobReadyToSign, parse};
+use super::{
+    FoundFileVerdict, JobFileError, JobFileLoadOptions, JobReadyToSign, UserFileRules, parse,
+};
 
 /// A stub module validator that checks only the WebAssembly header.
 fn check_wasm_header(bytes: &[u8], _entry: &str) -> Result<u64, String> {
@@ -39,11 +41,41 @@ fn fixture_path(name: &str) -> PathBuf {
         .join(name)
 }
 
+/// Rules that send every file.
+struct Unrestricted;
+
+impl UserFileRules for Unrestricted {
+    fn check_named(&self, _: &Path, _: &str) -> Result<Option<String>, String> {
+        Ok(None)
+    }
+
+    fn judge_found(&self, _: &Path, _: &Path) -> Result<FoundFileVerdict, String> {
+        Ok(FoundFileVerdict::Sent)
+    }
+
+    fn origin_of_content(&self, _: &Path, _: &str) -> Option<String> {
+        None
+    }
+
+    fn hash(
+        &self,
+        _: &fs::File,
+        _: &fs::Metadata,
+        read: &dyn Fn() -> std::io::Result<(Hash, u64)>,
+    ) -> std::io::Result<(Hash, u64)> {
+        read()
+    }
+}
+
+fn unrestricted(_: &Path) -> Box<dyn UserFileRules> {
+    Box::new(Unrestricted)
+}
+
 fn options() -> JobFileLoadOptions<'static> {
     JobFileLoadOptions {
         name: None,
         param_values: Vec::new(),
-        confined: false,
+        user_files: Some(crate::tests::unrestricted),
         list_memory_bytes_max: None,
         validate: &check_wasm_header,
         resolve: &resolve_test_module,
@@ -82,7 +114,7 @@ fn missing_job_file_error_includes_the_path() {
     let options = JobFileLoadOptions {
         name: None,
         param_values: Vec::new(),
-        confined: false,
+        user_files: Some(crate::tests::unrestricted),
         list_memory_bytes_max: None,
         validate: &check_wasm_header,
         resolve: &resolve_test_module,
@@ -98,7 +130,7 @@ fn name_override_is_applied_and_validated() {
         let options = JobFileLoadOptions {
             name: Some(name.to_owned()),
             param_values: Vec::new(),
-            confined: false,
+            user_files: Some(crate::tests::unrestricted),
             list_memory_bytes_max: None,
             validate: &check_wasm_header,
             resolve: &resolve_test_module,
@@ -230,7 +262,7 @@ fn oversized_or_binary_job_file_is_rejected() {
     let options = JobFileLoadOptions {
         name: None,
         param_values: Vec::new(),
-        confined: false,
+        user_files: Some(crate::tests::unrestricted),
         list_memory_bytes_max: None,
         validate: &check_wasm_header,
         resolve: &resolve_test_module,

@@ -669,7 +669,7 @@ fn parameters_are_substituted_and_usable_in_expressions() {
         let options = JobFileLoadOptions {
             name: None,
             param_values,
-            confined: false,
+            user_files: Some(crate::tests::unrestricted),
             list_memory_bytes_max: None,
             validate: &check_wasm_header,
             resolve: &resolve_test_module,

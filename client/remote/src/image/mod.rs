@@ -29,7 +29,7 @@ use self::local::LocalImage;
 use self::registry::RegistryImage;
 use self::store::{ImageStore, no_architecture};
 use crate::cache::{CachedBlob, DownloadCache, RemoteFile};
-use crate::client::{ClientContext, redact_url};
+use crate::context::{ClientContext, redact_url};
 use crate::digest::Sha256Digest;
 use crate::error::excerpt;
 

@@ -26,7 +26,7 @@ use super::credentials::{self, RegistryLogin};
 use super::document::{Descriptor, check_document_size, verify};
 use super::error::ImageFailure;
 use crate::cache::CachedBlob;
-use crate::client::{ClientContext, DownloadProgress};
+use crate::context::{ClientContext, DownloadProgress};
 use crate::digest::Sha256Digest;
 use crate::error::{TransferFailure, root_cause};
 use crate::http;

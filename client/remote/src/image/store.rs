@@ -16,7 +16,7 @@ use super::error::{ImageFailure, check_limit};
 use super::local::LocalImage;
 use super::registry::RegistryImage;
 use crate::cache::CachedBlob;
-use crate::client::ClientContext;
+use crate::context::ClientContext;
 use crate::digest::Sha256Digest;
 
 /// Maximum number of indexes and manifests that are read for one image.

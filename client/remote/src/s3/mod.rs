@@ -29,7 +29,7 @@ use self::config::{AwsConfig, CredentialSource, is_region};
 use self::transport::{ListingPage, S3Transport, WantsListingPage};
 pub(crate) use self::url::S3Url;
 use crate::cache::CachedBlob;
-use crate::client::{ClientContext, DownloadProgress, redact_url};
+use crate::context::{ClientContext, DownloadProgress, redact_url};
 use crate::error::{TransferFailure, causes, excerpt, root_cause};
 use crate::http::{self, UrlRecord};
 use crate::retry::UNREACHABLE_RETRIES_MAX;

@@ -12,7 +12,7 @@ use object_store::client::{
 use reqwest::StatusCode;
 use serde::Deserialize;
 
-use crate::client::{ClientContext, redact_url};
+use crate::context::{ClientContext, redact_url};
 use crate::error::{TransferFailure, root_cause};
 use crate::retry::with_retries;
 

@@ -22,9 +22,9 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use super::steps::TaskPlan;
 use super::version::PathClaims;
-use super::{ApplyError, ApplyProblem, TaskChanges, interruption_point};
+use super::{ApplyError, ApplyProblem, TaskChanges};
 use crate::files::frame::{self, read_up_to};
-use crate::files::tree::FileStatus;
+use crate::files::tree::{FileStatus, interruption_point};
 
 const MAGIC: &[u8; 16] = b"swarm journal 1\n";
 /// How long an unused journal is kept. Without it, attaching would repeat the tasks' appends, so

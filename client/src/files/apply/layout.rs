@@ -13,8 +13,6 @@ use super::{ApplyError, Destination};
 use crate::files::destination::DestinationDirectory;
 use crate::files::tree::to_workspace_path;
 
-/// The longest file name that common file systems accept, in bytes.
-pub(super) const NAME_BYTES_MAX: usize = 255;
 /// The subdirectory that receives paths outside the working directory.
 const OUTSIDE_NAME: &[u8] = b"swarm-outside";
 
@@ -128,23 +126,6 @@ impl DestinationLayout {
 fn create_root(path: &Path) -> io::Result<WorkspacePath> {
     fs::create_dir_all(path)?;
     to_workspace_path(&fs::canonicalize(path)?)
-}
-
-/// The sibling of `path` whose name ends with `suffix`, shortened to [`NAME_BYTES_MAX`].
-pub(in crate::files) fn with_suffix(
-    path: &WorkspacePath,
-    suffix: &str,
-) -> io::Result<WorkspacePath> {
-    let name = path.file_name().unwrap_or_default();
-    let mut len = name.len().min(NAME_BYTES_MAX - suffix.len());
-    // Some file systems refuse a name that ends within a UTF-8 sequence, which has up to 4 bytes.
-    let len_min = len.saturating_sub(3);
-    while len > len_min && name.get(len).is_some_and(|byte| byte & 0xc0 == 0x80) {
-        len -= 1;
-    }
-    let parent = path.parent().unwrap_or_else(WorkspacePath::root);
-    let sibling = parent.join(&[&name[..len], suffix.as_bytes()].concat());
-    sibling.map_err(io::Error::other)
 }
 
 /// The suffix of a task's version of a file in a conflict.

@@ -59,7 +59,6 @@ use self::inputs::InputMonitor;
 pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
-pub(super) use self::layout::with_suffix;
 pub(super) use self::open_files::{has_open_companion, is_open_for_writing, truncate_if_unchanged};
 pub use self::problem::ApplyProblem;
 use self::staging::{FileStager, StagingArea};
@@ -71,6 +70,7 @@ use super::compound::database_companions;
 use super::destination::DestinationDirectory;
 use super::protected::ProtectedPaths;
 use super::trash::{DeliveredJob, DeliveryRecord, SharedTrash, UndoRecorder};
+pub(super) use super::tree::with_suffix;
 use super::tree::{FileTree, PendingSyncs, as_std_path, to_workspace_path};
 
 /// Where results are delivered.
@@ -609,10 +609,4 @@ pub fn is_appended(task: &WorkspaceTask, report: &WorkspaceReport, path: &Worksp
     };
     kinds.contains(AccessKinds::APPENDED)
         && !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::REMOVED | AccessKinds::MOVED)
-}
-
-/// Marks a state in which the process may be killed. Tests stop at each of them in turn.
-pub(super) fn interruption_point() {
-    #[cfg(test)]
-    super::fixture::interrupt_if_due();
 }

@@ -10,8 +10,9 @@ use swarm_protocol::workspace::{
 };
 
 use super::TaskChanges;
-use super::layout::{DestinationLayout, NAME_BYTES_MAX};
+use super::layout::DestinationLayout;
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
+use crate::files::tree::NAME_BYTES_MAX;
 
 /// A result whose changes are sorted, well-formed and within the task's scope.
 pub(super) struct ValidatedResult<'a> {

@@ -18,10 +18,9 @@ use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::is_reserved_name;
 
 use super::legacy::LegacyChange;
-use crate::files::apply::interruption_point;
 use crate::files::attributes::FileAttributes;
 use crate::files::frame;
-use crate::files::tree::{FileStatus, FileTree, to_workspace_path};
+use crate::files::tree::{FileStatus, FileTree, interruption_point, to_workspace_path};
 
 const MAGIC: &[u8; 16] = b"swarm undo log 1";
 /// The log's name in a run's directory.

@@ -7,11 +7,11 @@ use std::io::{self, Seek as _, SeekFrom};
 use rustix::fs::OFlags;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
-use crate::files::apply::{interruption_point, truncate_if_unchanged};
+use crate::files::apply::truncate_if_unchanged;
 use crate::files::attributes::FileAttributes;
 use crate::files::trash::roots::TrashSection;
 use crate::files::trash::{KeepError, RunTrash, TaskResultId};
-use crate::files::tree::{ConcurrentChangeError, FileStatus, FileTree};
+use crate::files::tree::{ConcurrentChangeError, FileStatus, FileTree, interruption_point};
 
 /// Each `status` is that of the file when the operation was chosen. If it has changed since, the operation fails.
 #[derive(Debug)]

@@ -7,14 +7,13 @@
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::UNIX_EPOCH;
 
-use rustix::fs::{Dir, Mode, OFlags};
+use rustix::fs::{Dir, OFlags};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileContent, FileTime, InodeStatus, WorkspaceEntry, WorkspacePath,
@@ -22,6 +21,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::stamps::{FileStamp, ObservedPaths, PathObservation};
+use crate::quiet_open::{open_quietly, open_without_access_time};
 pub(super) use crate::selector::local_path;
 use crate::selector::{CACHE_TAG_NAME, ENVIRONMENT_MARKERS, SYMLINKS_MAX, is_version_control_name};
 
@@ -360,32 +360,11 @@ pub(super) fn is_kernel_path(path: &WorkspacePath) -> bool {
     first.is_some_and(|name| KERNEL_DIRECTORIES.contains(&name))
 }
 
-/// Opens one of the user's files for reading. Where the system allows it, the access time stays as it
-/// is, so that the tasks of a later run see the user's own. It does not wait for the writer of a FIFO.
-///
-/// # Errors
-///
-/// Like [`fs::File::open`].
-pub fn open_quietly(path: &Path) -> io::Result<fs::File> {
-    Ok(open_without_access_time(path, OFlags::NONBLOCK)?.into())
-}
-
 /// Reads a whole file like [`open_quietly`].
 pub(crate) fn read_quietly(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     open_quietly(path)?.read_to_end(&mut content)?;
     Ok(content)
-}
-
-fn open_without_access_time(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
-    let flags = flags | OFlags::RDONLY | OFlags::CLOEXEC;
-    #[cfg(target_os = "linux")]
-    match rustix::fs::open(path, flags | OFlags::NOATIME, Mode::empty()) {
-        // Only the owner of a file may use the flag.
-        Err(rustix::io::Errno::PERM) => {}
-        opened => return opened,
-    }
-    rustix::fs::open(path, flags, Mode::empty())
 }
 
 pub(super) fn entry_with_metadata(kind: EntryKind, metadata: &Metadata) -> WorkspaceEntry {

@@ -15,10 +15,11 @@ use swarm_protocol::limits::check_upload_len;
 use swarm_protocol::workspace::{EntryKind, FileContent, WorkspaceEntry};
 use swarm_protocol::{BlobRef, Hash};
 
-use super::file_system::{entry_with_metadata, open_quietly};
+use super::file_system::entry_with_metadata;
 use super::hash_table::hash_unless_unchanged;
 use super::stamps::FileStamp;
 use super::{CaptureError, CaptureProgress};
+use crate::quiet_open::open_quietly;
 
 /// How much of a file is read at once.
 const CHUNK_BYTES: usize = 256 << 10;

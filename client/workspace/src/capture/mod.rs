@@ -65,7 +65,6 @@ pub use self::environment::{
 };
 pub(crate) use self::environment::{account_home, has_credential_setting};
 pub use self::error::CaptureError;
-pub use self::file_system::open_quietly;
 pub(crate) use self::file_system::read_quietly;
 use self::file_system::{LocalFileSystem, PathPredicate};
 pub use self::hash_table::hash_unless_unchanged;
@@ -88,6 +87,7 @@ pub use self::shell::{ScriptReferences, script_references};
 use self::stamps::HashCache;
 pub use self::tasks::{SHARED_NAMED_BYTES_MAX, SHARED_NAMED_FILES_MAX};
 pub use self::values::PathValue;
+pub use crate::quiet_open::open_quietly;
 
 /// The commands of a job, and where they are submitted.
 pub struct CaptureRequest<'a> {

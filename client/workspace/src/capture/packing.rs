@@ -20,9 +20,10 @@ use swarm_protocol::workspace::{
     pack_members,
 };
 
-use super::file_system::{local_path, open_quietly};
+use super::file_system::local_path;
 use super::hashing::leads_through_link;
 use super::{CapturedBlob, CapturedBlobSource};
+use crate::quiet_open::open_quietly;
 
 /// Maximum size of a packed file. Nodes remember that they have verified a larger blob.
 const MEMBER_BYTES_MAX: u64 = 1 << 20;

@@ -9,10 +9,11 @@ use std::path::Path;
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::file_system::{ResolvedPath, local_path, open_quietly};
+use super::file_system::{ResolvedPath, local_path};
 use super::plan::WorkspacePlanner;
 use super::programs::shell_code;
 use super::{CaptureError, WithheldReason, shell};
+use crate::quiet_open::open_quietly;
 
 /// Larger files are programs or self-extracting archives, rather than scripts that users write.
 const SCRIPT_BYTES_MAX: u64 = 1_000_000;

@@ -10,7 +10,7 @@ use rustix::fs::{Dir, FileType};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::is_temporary_directory;
-use crate::capture::open_quietly;
+use crate::quiet_open::open_quietly;
 
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;

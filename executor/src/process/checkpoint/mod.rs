@@ -15,22 +15,24 @@
 //! lose what it has appended so far. Each one is a full copy.
 
 mod directories;
+mod options;
 mod snapshot;
 mod trigger;
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self};
 use std::os::fd::AsFd as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fmt, thread};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_protocol::{AttemptStatus, RelativePath, format_size};
+use swarm_protocol::{AttemptStatus, format_size};
 
 pub(super) use self::directories::AttemptDirectoryChanges;
+pub use self::options::{CheckpointOptions, CheckpointStore};
 pub(super) use self::snapshot::SnapshotReader;
 use self::trigger::CheckpointTrigger;
 use super::processes::{SandboxProcesses, poll_readable};
@@ -43,39 +45,6 @@ pub(super) const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(250)
 /// thawed, and the snapshot is tried again later.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(2);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// How one attempt of a command is checkpointed.
-#[derive(Clone)]
-pub struct CheckpointOptions {
-    /// The path whose change triggers a checkpoint, relative to the working directory. `None` is
-    /// that directory itself.
-    pub path: Option<RelativePath>,
-    /// The minimum time between two checkpoints.
-    pub interval: Duration,
-    /// The size limit of a snapshot, in bytes. The attempt fails if it exceeds it.
-    pub bytes_max: u64,
-    /// A file with the snapshot from which the attempt starts.
-    pub restore_from: Option<PathBuf>,
-    /// Receives the snapshots.
-    pub store: Arc<dyn CheckpointStore>,
-}
-
-/// Keeps the snapshots of one attempt.
-pub trait CheckpointStore: Send + Sync {
-    /// Whether it has finished with the previous snapshot. Until then, no periodic one is taken.
-    fn is_ready(&self) -> bool;
-
-    /// Whether the attempt was stopped in order to continue on another node.
-    fn is_migrating(&self) -> bool;
-
-    /// Stores a snapshot of `len` bytes, taken after the attempt has run for `run_time`. The command
-    /// is frozen meanwhile.
-    ///
-    /// # Errors
-    ///
-    /// The command continues after an error, and a later snapshot is tried.
-    fn save(&self, snapshot: &mut dyn Read, len: u64, run_time: Duration) -> io::Result<()>;
-}
 
 /// Why a snapshot cannot be taken.
 #[derive(Debug, thiserror::Error)]
@@ -263,14 +232,5 @@ impl AttemptCheckpointing<'_> {
 fn log_failure(saved: Result<(), SnapshotError>) {
     if let Err(error) = saved {
         tracing::warn!(%error, "cannot take a checkpoint");
-    }
-}
-
-impl fmt::Debug for CheckpointOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CheckpointOptions")
-            .field("path", &self.path)
-            .field("restore_from", &self.restore_from)
-            .finish_non_exhaustive()
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
+use std::ops::Bound;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,6 @@ use swarm_protocol::workspace::{
 };
 use swarm_protocol::{Hash, codec};
 
-use super::tree::paths_within;
 use super::{PackIndex, WorkspaceError};
 use crate::process::environment::{EnvironmentMountKind, EnvironmentMounts};
 use crate::process::sandbox::TEMPORARY_DIRECTORIES;
@@ -375,4 +375,15 @@ fn differing_paths<'a>(
     }
     paths.extend(others.map(|(path, _)| path));
     paths
+}
+
+/// The keys at and below `top`.
+pub(super) fn paths_within<'a, V>(
+    map: &'a BTreeMap<WorkspacePath, V>,
+    top: &'a WorkspacePath,
+) -> impl Iterator<Item = &'a WorkspacePath> {
+    let from_top = map.range((Bound::Included(top), Bound::Unbounded));
+    from_top
+        .map(|(path, _)| path)
+        .take_while(|path| path.starts_with(top))
 }

@@ -51,8 +51,9 @@ pub use self::archive::ChangeArchive;
 pub use self::definition::{WorkspaceDefinition, WorkspaceProgram};
 pub use self::packs::PackIndex;
 pub(super) use self::root::{EntryStatus, ExistingFileWrite, WorkspaceRoot, descriptor_path};
-pub(super) use self::run::{WorkspaceState, WorkspaceTaskRunner};
+pub(super) use self::run::WorkspaceTaskRunner;
 pub use self::sandbox::WORKER_DIRECTORY;
+pub(super) use self::tree::WorkspaceState;
 
 /// Returns the path of a blob on this node, after verifying its content.
 pub type BlobLocator<'a> = dyn Fn(Hash) -> io::Result<PathBuf> + 'a;

@@ -13,8 +13,8 @@ use std::time::{Instant, SystemTime};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
-    CommandReport, FileTime, InvalidWorkspace, WorkspaceCommand, WorkspaceEntry, WorkspacePath,
-    WorkspaceReport, WorkspaceTask, WorkspaceViolation,
+    CommandReport, FileTime, InvalidWorkspace, WorkspaceCommand, WorkspacePath, WorkspaceReport,
+    WorkspaceTask, WorkspaceViolation,
 };
 use swarm_protocol::{AttemptStatus, EnvName, EnvValue, format_size};
 
@@ -24,16 +24,16 @@ use super::root::{EntryStatus, WorkspaceRoot};
 use super::sandbox::{STDIN_MOUNT, launcher_command};
 use super::scan::scan;
 use super::slot_numbers::SlotNumber;
-use super::tree::{ReplacedPaths, WorkspaceTree};
+use super::tree::{ReplacedPaths, WorkspaceState, WorkspaceTree};
 use super::{
     BlobLocator, ChangeArchive, LiveAccessLog, WorkspaceDefinition, WorkspaceError,
     WorkspaceProgram,
 };
 use crate::process::PersistentWorker;
 use crate::process::attempt::{NativeCommandAttempt, ProcessLimits};
-use crate::process::backend::ProcessBackendOptions;
 use crate::process::checkpoint::{AttemptCheckpointing, Checkpointer, SnapshotReader};
 use crate::process::environment::fail_if_program_missing;
+use crate::process::options::ProcessBackendOptions;
 use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
 use crate::{CheckpointOptions, link_temporarily};
 
@@ -43,15 +43,6 @@ const BACKGROUND_PROCESSES_FLAG: i32 = 256;
 const SHARED_MEMORY_FLAG: i32 = 512;
 /// How much of a failed sandbox's standard error is quoted in the error.
 const STARTUP_MESSAGE_BYTES_MAX: usize = 1024;
-
-/// The files of a sandbox, which outlive a restart of its launcher.
-pub(in crate::process) struct WorkspaceState {
-    pub(super) tree: WorkspaceTree,
-    /// The length of a persistent worker's access log after its first task.
-    pub(super) initial_log_len: Option<usize>,
-    /// What a persistent worker has found at the paths that it has examined for a new pool.
-    pub(super) observed_entries: HashMap<WorkspacePath, Option<WorkspaceEntry>>,
-}
 
 /// Runs one task.
 pub(in crate::process) struct WorkspaceTaskRunner<'a> {

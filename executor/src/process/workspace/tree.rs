@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -18,6 +17,7 @@ use swarm_protocol::workspace::{
     WriteScope,
 };
 
+use super::definition::paths_within;
 use super::inotify::WatchId;
 use super::modifications::{ModificationKind, ModificationMonitor, ModifiedPaths};
 use super::placeholders::{AccessMonitor, InodeAccessLog, WatchedAccess};
@@ -522,20 +522,18 @@ impl CreatedEntry {
     }
 }
 
-/// The keys at and below `top`.
-pub(super) fn paths_within<'a, V>(
-    map: &'a BTreeMap<WorkspacePath, V>,
-    top: &'a WorkspacePath,
-) -> impl Iterator<Item = &'a WorkspacePath> {
-    let from_top = map.range((Bound::Included(top), Bound::Unbounded));
-    from_top
-        .map(|(path, _)| path)
-        .take_while(|path| path.starts_with(top))
-}
-
 fn everything(definition: &WorkspaceDefinition) -> ModifiedPaths {
     let mount_points = definition.mount_points.iter().cloned();
     mount_points
         .map(|path| (path, ModificationKind::Replaced))
         .collect()
+}
+
+/// The files of a sandbox, which outlive a restart of its launcher.
+pub(in crate::process) struct WorkspaceState {
+    pub(super) tree: WorkspaceTree,
+    /// The length of a persistent worker's access log after its first task.
+    pub(super) initial_log_len: Option<usize>,
+    /// What a persistent worker has found at the paths that it has examined for a new pool.
+    pub(super) observed_entries: HashMap<WorkspacePath, Option<WorkspaceEntry>>,
 }

@@ -19,9 +19,10 @@ use swarm_protocol::workspace::{
 };
 
 use super::open_files::{has_data_in_shared_memory, has_deleted_file, has_writable_mapping};
-use super::run::{CommandLog, WorkspaceState, is_result_of_command, now};
+use super::run::{CommandLog, is_result_of_command, now};
 use super::sandbox::{WORKER_DIRECTORY, worker_command};
 use super::scan::{has_valid_changes, scan};
+use super::tree::WorkspaceState;
 use super::{ChangeArchive, WorkspaceDefinition, WorkspaceError, WorkspaceTaskRunner};
 use crate::process::environment::fail_if_program_missing;
 use crate::process::persistent_worker::task_request;

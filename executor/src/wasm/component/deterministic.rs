@@ -12,7 +12,8 @@ use wasmtime_wasi::{WasiView as _, async_trait};
 
 use super::{Guest, GuestLinker, interface};
 use crate::wasm::deterministic::STEP_NS;
-use crate::wasm::guest::{GuestAbortReason, WasmGuestHostState};
+use crate::wasm::guest::WasmGuestHostState;
+use crate::wasm::limits::GuestAbortReason;
 
 type Handle = Resource<DynPollable>;
 

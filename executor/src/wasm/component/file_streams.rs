@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use wasmtime_wasi::async_trait;
 use wasmtime_wasi::p2::{InputStream, OutputStream, Pollable, StreamError, StreamResult};
 
-use crate::wasm::guest::GuestAbortReason;
+use crate::wasm::limits::GuestAbortReason;
 use crate::wasm::quota::FileQuota;
 
 /// The number of bytes that a stream moves per call.

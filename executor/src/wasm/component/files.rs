@@ -19,7 +19,8 @@ use wasmtime_wasi::p2::{DynInputStream, DynOutputStream, FsResult};
 
 use super::file_streams::{FileReader, FileWriter};
 use super::{Guest, GuestLinker, interface};
-use crate::wasm::guest::{GuestAbortReason, WasmGuestHostState};
+use crate::wasm::guest::WasmGuestHostState;
+use crate::wasm::limits::GuestAbortReason;
 
 type Fd = Resource<Descriptor>;
 type Listing = Resource<DirectoryEntryStream>;

@@ -6,7 +6,7 @@ use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, ResourceType, Val};
 
 use super::{GuestLinker, interface};
-use crate::wasm::guest::GuestAbortReason;
+use crate::wasm::limits::GuestAbortReason;
 
 /// The functions through which all use of sockets begins.
 const SOCKET_CONSTRUCTORS: [(&str, &str); 3] = [

@@ -4,7 +4,7 @@ use wasmparser::component_types::{ComponentAnyTypeId, ComponentEntityType};
 use wasmparser::types::Types;
 use wasmparser::{Parser, Payload};
 
-use crate::wasm::engine::MEMORY_PAGE_BYTES;
+use crate::wasm::limits::MEMORY_PAGE_BYTES;
 use crate::wasm::validate::{InvalidWasmModuleError, sanitize_name};
 
 const WASI_PACKAGES: [&str; 7] = [

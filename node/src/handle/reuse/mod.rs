@@ -40,6 +40,7 @@ pub(super) use self::explanation::differences;
 use self::explanation::{exclusion, explain};
 pub(super) use self::matching::MatchPolicy;
 pub(super) use self::tasks::{JobTasks, StageTasks};
+use super::error::REUSE_TASKS_MAX;
 use super::retry::may_reuse_results_of;
 use crate::blobs::BLOB_LIST_BYTES_MAX;
 use crate::blocking::blocking;
@@ -51,9 +52,6 @@ use crate::handle::{NodeHandle, UserRequestError};
 const SEARCHED_JOBS_MAX: usize = 200;
 /// With how many earlier jobs the new one is compared.
 const COMPARED_JOBS_MAX: usize = 8;
-/// The most tasks in a job with reuse, and in the jobs that are searched. Their keys take about
-/// 200 MB of memory.
-pub(crate) const REUSE_TASKS_MAX: u64 = 1_000_000;
 /// An earlier job whose results take longer to read is a miss.
 const EARLIER_JOB_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -328,7 +328,7 @@ impl Project {
         let options = JobFileLoadOptions {
             name: None,
             param_values: Vec::new(),
-            confined: false,
+            user_files: None,
             list_memory_bytes_max: None,
             validate: &|_, _| Ok(0),
             resolve: &|name| Err(name.to_owned()),

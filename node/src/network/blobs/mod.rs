@@ -39,8 +39,6 @@ mod uploads;
 use fixedbitset::FixedBitSet;
 use swarm_protocol::BlobFetchPriority;
 
-use super::driver::OPEN_TIMEOUT;
-
 pub(crate) use batch::BATCH_BLOBS_MAX;
 pub(super) use batch::{BatchRequest, request_batch, serve_batch};
 pub(crate) use download::{ChunkResponse, DownloadSession};
@@ -49,6 +47,8 @@ pub use limits::BandwidthLimits;
 pub(super) use outline::{request_outline, serve_outline};
 pub(crate) use priority::{TRICKLE_INTERVAL, YIELD_INTERVAL};
 pub(super) use uploads::{BlobUploader, serve};
+
+use super::commands::OPEN_TIMEOUT;
 
 /// The limit on concurrent single-blob uploads, of which one peer gets at most twelve. Six would
 /// saturate the connection, but slow peers must not block others.

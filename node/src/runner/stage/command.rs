@@ -24,14 +24,14 @@ use swarm_protocol::{
 };
 
 use super::environment::AdvertisedSystemPin;
-use super::results::SpawnError;
+use super::spawn_error::SpawnError;
 use super::workspace::PreparedWorkspace;
 use super::{PreparedStage, StageExecutable, StagePrepareError, StagePreparer};
 use crate::blocking::blocking;
 use crate::runner::generic_resources::ReservedResourceUnits;
-use crate::runner::idle_workers::{WorkerKey, workspace_worker_key};
 use crate::runner::reservations::TaskResourceReservation;
 use crate::runner::shared_directories::shared_file_matches;
+use crate::runner::worker_key::{WorkerKey, workspace_worker_key};
 
 /// What to do after a command has run out of memory.
 pub(in crate::runner) enum OutOfMemoryAction {

@@ -11,22 +11,22 @@ use std::time::Duration;
 use swarm_api::format_error_chain;
 use swarm_executor::InPlaceStartError;
 use swarm_executor::{CaptureFileRegion, FinishedTask, TaskResult, WorkspaceError};
-use swarm_jobfile::{RenderError, render_output_path, selects_output, task_variables};
+use swarm_jobfile::{render_output_path, selects_output, task_variables};
 use swarm_protocol::output_packs::PACKS_PROTOCOL_VERSION;
 use swarm_protocol::{
-    AttemptStatus, CapturedOutputContent, INLINE_BYTES_MAX, InputSource, InvalidArgOrEnvTextError,
-    Outcome, UpstreamOutputSelector, encode_discarded_files, format_size,
+    AttemptStatus, CapturedOutputContent, INLINE_BYTES_MAX, InputSource, Outcome,
+    UpstreamOutputSelector, encode_discarded_files, format_size,
 };
-use swarm_store::{BlobError, BlobStore, OutOfSpace, is_disk_full};
+use swarm_store::{BlobStore, OutOfSpace, is_disk_full};
 
-use super::files::InvalidInputName;
+use super::spawn_error::SpawnError;
 use super::{
     PreparedStage, StageExecutable, TaskFiles, expansion, report_disk_errors, working_directory,
 };
 use crate::blobs::ReadListError;
 use crate::runner::inputs::TaskInputSetupError;
 use crate::runner::outputs::{
-    self, CancellableReader, CollectionLimits, InvalidOutputName, OutputStorageError, format_names,
+    self, CancellableReader, CollectionLimits, OutputStorageError, format_names,
 };
 use crate::runner::space::{shortage_behind, wait_for_room};
 use crate::runner::tasks::DequeuedTask;
@@ -38,49 +38,6 @@ const BATCH_TARGET_NS: u64 = 4_000_000;
 const BATCH_TASKS_MAX: usize = 256;
 /// Size of the test write after a task failure, which detects whether the disk was the cause.
 const PROBE_BYTES: usize = 64 * 1024;
-
-/// Error starting a task or storing its results.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::runner) enum SpawnError {
-    #[error("the stage's item list has no entry for this task")]
-    NoItem,
-    #[error(transparent)]
-    List(#[from] ReadListError),
-    #[error("`{0}` on this node differs from the file on the submitting machine")]
-    SharedFileMismatch(String),
-    #[error("cannot render the template for an argument or variable")]
-    Render(#[from] RenderError),
-    #[error("argument {position} is invalid")]
-    Argument {
-        position: usize,
-        source: InvalidArgOrEnvTextError,
-    },
-    #[error("the variable {name:?} is invalid")]
-    Variable {
-        name: String,
-        source: InvalidArgOrEnvTextError,
-    },
-    #[error("cannot read the task's standard input")]
-    Stdin(#[source] BlobError),
-    #[error("cannot exchange files with the task's process")]
-    FileTransfer(#[source] io::Error),
-    #[error(transparent)]
-    Input(#[from] TaskInputSetupError),
-    #[error(transparent)]
-    Output(#[from] OutputStorageError),
-    #[error(transparent)]
-    InputName(#[from] InvalidInputName),
-    #[error(transparent)]
-    OutputName(#[from] InvalidOutputName),
-    #[error("cannot store the task's output")]
-    StoreCapturedOutput(#[source] BlobError),
-    #[error("cannot run the command in its sandbox")]
-    Command(#[source] io::Error),
-    #[error(transparent)]
-    Workspace(#[from] WorkspaceError),
-    #[error(transparent)]
-    InPlaceStart(#[from] InPlaceStartError),
-}
 
 impl SpawnError {
     /// Whether the task's definition is at fault, so that it would fail the same way on every node.

@@ -17,16 +17,17 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::entries::trash_conflict;
 use super::{CommitTarget, StepRunner};
+use crate::files::apply::ApplyError;
 use crate::files::apply::journal::JournalRecord;
 use crate::files::apply::layout::appended_suffix;
 use crate::files::apply::open_files::truncate_if_unchanged;
 use crate::files::apply::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use crate::files::apply::steps::{AppendStep, OverwriteStep};
-use crate::files::apply::{ApplyError, interruption_point};
 use crate::files::trash::roots::DiskSpace;
 use crate::files::trash::{KeepError, ObsoleteFile};
 use crate::files::tree::{
     COPY_BUFFER_BYTES, ConcurrentChangeError, FileStatus, as_std_path, contains_at,
+    interruption_point,
 };
 
 impl<'a> StepRunner<'a> {

@@ -17,10 +17,11 @@ use swarm_protocol::workspace::{
 };
 
 use super::WorkspaceError;
+use super::definition::paths_within;
 use super::modifications::{ModificationKind, ModifiedPaths};
 use super::placeholders::{InodeAccess, InodeAccessLog};
 use super::root::EntryStatus;
-use super::tree::{CreatedEntry, TaskEvents, WorkspaceTree, paths_within};
+use super::tree::{CreatedEntry, TaskEvents, WorkspaceTree};
 use crate::process::FileListCounter;
 
 /// Maximum number of violations to report for a task. One is enough to fail it.
