@@ -154,9 +154,10 @@ fn path_to_send(word: &str) -> Option<String> {
     let sent = match fs::metadata(&path) {
         Ok(it) if it.is_file() || has_files(&path) => path,
         Ok(it) if it.is_dir() => path.join(DIRECTORY_MARKER),
+        // A module always has a `tmp`, whose files are discarded unless it is named.
         _ => path
             .parent()
-            .filter(|it| it.is_dir())?
+            .filter(|it| it.is_dir() || *it == Path::new("tmp"))?
             .join(DIRECTORY_MARKER),
     };
     sent.into_os_string().into_string().ok()

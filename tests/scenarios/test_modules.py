@@ -52,6 +52,11 @@ def test_named_directory_exists_even_if_it_is_empty_or_called_out(machine):
     assert machine.files() == BOOKS | {"out/a.txt": "apple\n"}
 
 
+def test_file_in_a_missing_tmp_is_delivered(machine):
+    machine.succeed(f"{RUN} copy books/a.txt tmp/x")
+    assert machine.files() == BOOKS | {"tmp/x": "apple\n"}
+
+
 def test_changed_input_is_delivered_and_a_removed_one_stays(machine):
     machine.write({"log": "start\n"})
     run = machine.succeed(f"{RUN} append books/a.txt log remove books/a.txt")
