@@ -52,6 +52,7 @@ from .import_effects import (
     reopen_replaced,
 )
 from .loading import CallLoader, LoadedCall
+from .progress_log import ProgressLog
 from .replay import RelativePickler, Replay
 from .scheduling import Fork, ScheduledCall
 from .script import ImportedScript
@@ -86,9 +87,15 @@ class ImportFinished(NamedTuple):
 
 
 class CallStarted(NamedTuple):
-    """A call has been loaded. `description` names its function and arguments."""
+    """A call has been loaded.
+
+    Attributes:
+        description: Names its function and arguments.
+        started_at: The `system_time`.
+    """
 
     description: str
+    started_at: float
 
 
 class CallFinished(NamedTuple):
@@ -161,10 +168,15 @@ class CallRunner:
     """Keeps the state that the calls of one process share."""
 
     def __init__(
-        self, connection: Connection, worker_number: int, closed_files: Set[str]
+        self,
+        connection: Connection,
+        log: ProgressLog,
+        worker_number: int,
+        closed_files: Set[str],
     ) -> None:
         become_worker(worker_number)
         self.connection = connection
+        self.log = log
         self.context = InheritedContext(self.importing_module)
         self.forked_modules: Set[str] = set()
         self.workspace = WorkspaceObserver()
@@ -272,7 +284,7 @@ class CallRunner:
                 if task.calls[index].needs_previous:
                     break
                 finished = self.initialize(task) or self.run_at(task, index)
-                self.connection.send(finished)
+                self.log.append(finished)
                 seconds += finished.outcome.seconds
                 if seconds >= request.budget:
                     break
@@ -357,7 +369,7 @@ class CallRunner:
                 description = describe(loaded)
                 if not is_initializer:
                     self.logs = find_logs() if self.logs is None else self.logs
-                    self.connection.send(CallStarted(description))
+                    self.log.append(CallStarted(description, system_time()))
                 # Imports happen only once, so they would distort the estimate for later calls.
                 started_at = time.monotonic()
                 if task.settings.dynamic:
@@ -396,6 +408,11 @@ class CallRunner:
         )
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)
+
+
+def system_time() -> float:
+    """Return the monotonic time of all processes. A call may have patched `time.monotonic`."""
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
 class ArgumentFormatter(reprlib.Repr):

@@ -36,7 +36,9 @@ from .calls import (
     ImportRequest,
     RequestFinished,
     RunRequest,
+    system_time,
 )
+from .progress_log import ProgressLog
 from .scheduling import fork_line, return_line
 from .task import TaskDirectory
 
@@ -53,17 +55,29 @@ CLOSE_TIMEOUT_SECONDS = 60
 # Spawned calls are grouped into tasks of about this duration.
 TARGET_TASK_SECONDS = 0.2
 
-ChildMessage = CallStarted | CallFinished | ImportFinished | RequestFinished
+ChildMessage = ImportFinished | RequestFinished
 
 
 class CallProcess:
-    """A child process that runs calls, with the processes that they start."""
+    """A child process that runs calls, with the processes that they start.
+
+    Attributes:
+        results: Those of the current request, as far as the log has been read.
+        running: The call that had started then, but not finished.
+    """
 
     def __init__(
-        self, private_fds: list[int], number: int | None, closed_files: Set[str]
+        self,
+        private_fds: list[int],
+        number: int | None,
+        closed_files: Set[str],
+        directory: Path,
     ) -> None:
-        """Start the child. Its `number` defaults to its process id."""
+        """Start the child. Its `number` defaults to its process id, and `directory` is writable."""
         self.connection, child_connection = Pipe()
+        self.log = ProgressLog(directory)
+        self.results: list[CallFinished] = []
+        self.running: CallStarted | None = None
         self.call_count = 0
         self.has_changed_environment = False
         self.exit_code: int | None = None
@@ -72,9 +86,40 @@ class CallProcess:
             self.connection.close()
             for fd in private_fds:
                 os.close(fd)
-            run_child(child_connection, number or os.getpid(), closed_files)
+            run_child(child_connection, self.log, number or os.getpid(), closed_files)
         child_connection.close()
         self.token = uuid.uuid4().hex
+
+    def run(self, request: RunRequest, timeout: float) -> RequestFinished:
+        """Have the child run some calls, and collect their `results`.
+
+        Raises:
+            EOFError: If the child has died.
+            TimeoutError: If the `running` call has taken more than `timeout` seconds.
+        """
+        self.results, self.running = [], None
+        self.log.clear()
+        self.connection.send(request)
+        while True:
+            started_at = self.running.started_at if self.running else system_time()
+            if (remaining := started_at + timeout - system_time()) < 0 and self.running:
+                raise TimeoutError
+            try:
+                message = self.receive(time.monotonic() + remaining)
+            except TimeoutError:
+                continue
+            finally:
+                self._read_log()
+            assert isinstance(message, RequestFinished)
+            return message
+
+    def _read_log(self) -> None:
+        for record in self.log.read_new():
+            if isinstance(record, CallStarted):
+                self.running = record
+            else:
+                self.results.append(record)
+                self.running = None
 
     def receive(self, deadline: float) -> ChildMessage:
         """Return the next message.
@@ -102,6 +147,7 @@ class CallProcess:
     def stop(self, grace_seconds: float) -> int:
         """Let the child exit for a while, then kill its process group. Returns its status."""
         self.connection.close()
+        self.log.close()
         deadline = time.monotonic() + grace_seconds
         while not self.has_exited() and time.monotonic() < deadline:
             time.sleep(0.001)
@@ -195,7 +241,10 @@ class Supervisor:
         is_unique = number != self.used_number and not task.settings.dynamic
         self.used_number = number
         process = self.process = CallProcess(
-            self.private_fds, number if is_unique else None, self.closed_files
+            self.private_fds,
+            number if is_unique else None,
+            self.closed_files,
+            task.path,
         )
         if not (script := task.read_startup().script):
             return None
@@ -221,28 +270,26 @@ class Supervisor:
         timeout = task.settings.timeout
         calls_max = task.settings.calls_per_process_max or sys.maxsize
         stop = min(len(task.calls), start + calls_max - process.call_count)
-        results: list[CallFinished] = []
-        description = "the call"
-        deadline = math.inf
         try:
-            process.connection.send(RunRequest(task.path, range(start, stop), budget))
-            while not isinstance(message := process.receive(deadline), RequestFinished):
-                if isinstance(message, CallStarted):
-                    description = message.description
-                    deadline = time.monotonic() + (timeout or math.inf)
-                elif isinstance(message, CallFinished):
-                    results.append(message)
-                    description, deadline = "the call", math.inf
+            request = RunRequest(task.path, range(start, stop), budget)
+            message = process.run(request, timeout or math.inf)
         except TimeoutError:
             self.retire_process(grace_seconds=0)
-            return [*results, timed_out(description, timeout or 0)]
+            assert process.running
+            return [
+                *process.results,
+                timed_out(process.running.description, timeout or 0),
+            ]
         except (EOFError, OSError):
             exit_code = self.retire_process(EXIT_TIMEOUT_SECONDS)
+            results = process.results
+            description = process.running.description if process.running else "the call"
             # A thread of the last call may crash the process after that call.
             is_call_lost = start + len(results) < stop
             return (
                 [*results, crashed(description, exit_code)] if is_call_lost else results
             )
+        results = process.results
         process.call_count += len(results)
         process.has_changed_environment = message.has_changed_environment
         if message.must_exit:
@@ -285,11 +332,13 @@ def main() -> None:
         os.write(status_fd, b"0\n" if succeeded else b"1\n")
 
 
-def run_child(connection: Connection, number: int, closed_files: Set[str]) -> NoReturn:
+def run_child(
+    connection: Connection, log: ProgressLog, number: int, closed_files: Set[str]
+) -> NoReturn:
     """Serve the supervisor in a forked process, and exit normally, with flushes and handlers."""
     try:
         os.setpgid(0, 0)
-        CallRunner(connection, number, closed_files).serve()
+        CallRunner(connection, log, number, closed_files).serve()
     except BaseException:
         traceback.print_exc()
         os._exit(1)
