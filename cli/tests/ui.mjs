@@ -322,8 +322,13 @@ async function checkFormWorksFromAnotherAddress() {
   await page.getByLabel('Job name').fill('sorted');
   await page.getByLabel('Shell command').fill('sort names.txt > sorted.txt');
   await page.getByLabel('Output files').fill('sorted.txt');
+  let finishUpload;
+  const isUploaded = new Promise((resolve) => { finishUpload = resolve; });
+  await page.route(/plan=true/, (route) => isUploaded.then(() => route.continue()).catch(() => {}));
   await page.locator('.drop').getByLabel('Files').setInputFiles(join(work, 'names.txt'));
   await page.getByText('names.txt', { exact: true }).waitFor();
+  await page.getByText('checking the job with 10 B').waitFor();
+  finishUpload();
   await page.getByText('sorted is valid: 1 task').waitFor();
   await page.getByRole('button', { name: 'Submit' }).click();
   await page.waitForURL(/#\/jobs\/\w+/);

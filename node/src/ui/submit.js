@@ -21,6 +21,7 @@ export function submit(root) {
   text.isSelfUpdating = true;
   let validation = { text: '', kind: '' };
   let debounceTimer = 0;
+  let latestValidation = new AbortController();
   text.oninput = () => {
     useForm(false);
     scheduleValidation();
@@ -55,14 +56,22 @@ export function submit(root) {
     return form;
   }
 
+  /** Each validation uploads the files, which may take minutes. */
   async function validate() {
+    latestValidation.abort();
+    const { signal } = (latestValidation = new AbortController());
+    if (files.size) {
+      validation = { text: `checking the job with ${bytes([...files.values()].reduce((sum, file) => sum + file.size, 0))} of files …`, kind: '' };
+      draw();
+    }
     try {
-      const plan = await post('/v1/jobs?plan=true', { body: form() });
+      const plan = await post('/v1/jobs?plan=true', { body: form(), signal });
       const stages = plan.stages.map((/** @type {any} */ stage) =>
         `${stage.name}: ${pluralize(stage.tasks, 'task')}${stage.unschedulable_reason ? `, but no node can run it: ${stage.unschedulable_reason}` : ''}`);
       const canRun = !plan.stages.some((/** @type {any} */ stage) => stage.unschedulable_reason);
       validation = { text: [`${plan.name} is valid: ${pluralize(plan.tasks, 'task')}`, ...stages, ...plan.excluded_nodes.map((/** @type {import('./api.js').ExcludedNode} */ node) => `left out: ${node.name} ${node.reason}`)].join('\n'), kind: canRun ? '.good' : '.bad' };
     } catch (/** @type {any} */ error) {
+      if (signal.aborted) return;
       const diagnostics = (error.diagnostics ?? []).map((/** @type {any} */ diagnostic) => `${diagnostic.line ? `line ${diagnostic.line}${diagnostic.column ? `, column ${diagnostic.column}` : ''}: ` : ''}${diagnostic.message}`);
       validation = { text: (diagnostics.length ? diagnostics : [error.message, error.hint && `hint: ${error.hint}`].filter(Boolean)).join('\n'), kind: '.bad' };
     }
@@ -116,7 +125,7 @@ export function submit(root) {
   }
 
   draw();
-  return { update() {}, close: () => clearTimeout(debounceTimer) };
+  return { update() {}, close() { clearTimeout(debounceTimer); latestValidation.abort(); } };
 }
 
 /** All files below a dropped entry, with their paths. @param {any} entry @returns {Promise<[string, File][]>} */
