@@ -8,7 +8,11 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
+import pytest
+
+from swarm import _output, _wire
 from tests.python_sdk.support import (
     DEADLINE_SECONDS,
     host_pid,
@@ -105,3 +109,16 @@ def find_bubblewrap(pid: int) -> int:
     while len(namespace_pids(pid)) > len(namespace_pids(os.getpid())):
         pid = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
     return pid
+
+
+@pytest.mark.parametrize(
+    ("stderr", "is_noted"),
+    [(b"text\n", True), (_wire.TRACEBACKS_RECORD + b"Error\n", False)],
+)
+def test_replaced_attempt_is_noted_only_if_its_output_was_shown(
+    stderr: bytes, is_noted: bool, capfd: pytest.CaptureFixture[str]
+) -> None:
+    output = _output.TaskOutput(mock.Mock(), "job", 0)
+    output._stderr.feed(stderr)
+    output.discard()
+    assert ("was replaced" in capfd.readouterr().err) == is_noted

@@ -153,6 +153,14 @@ def test_chained_calls_share_jobs_that_succeed(
     assert {job["state"] for job in jobs} == {"done"}
 
 
+def test_call_that_has_run_again_leaves_no_failure(cluster: Cluster) -> None:
+    Path(".data").mkdir()
+    Path(".data/a").write_text("content")
+    with swarm.Executor() as pool:
+        assert evaluate(pool, "open('atad.'[::-1] + '/a').read()") == "content"
+    wait_until(lambda: {job["state"] for job in cluster.pool_jobs()} == {"done"})
+
+
 def test_calls_keep_to_jobs_once_a_node_has_not_served_them(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -118,6 +118,9 @@ struct RemoveJobQueryParams {
     /// Cancel the job first if it has not finished.
     #[serde(default)]
     force: bool,
+    /// Remove only this job, and not the other jobs of its Python pool.
+    #[serde(default)]
+    part: bool,
 }
 
 async fn remove(
@@ -129,6 +132,10 @@ async fn remove(
     let lookup_error = |error| job_lookup_error(handle, &id, error);
     let job = resolve_job_id(handle, &id).await?;
     let mut chain = handle.generations(job).await.map_err(lookup_error)?;
+    if query.part && pool_name(&chain.first).is_some() {
+        chain.jobs = vec![job];
+        chain.state = chain.first.status.state();
+    }
     if query.force {
         chain = handle.stop_generations(chain).await.map_err(lookup_error)?;
     }

@@ -5,6 +5,10 @@ Invariants:
 - Only the dispatcher's thread submits jobs, so calls are sent in order.
 - No future is completed while the lock is held, because its callbacks may submit calls.
 
+Calls wait here because cancelling single tasks in the core would need a new replicated fact, and
+a round trip in `Future.cancel`. So do calls with futures as arguments: a dependency between jobs
+would tie each to the expiry and the failures of earlier ones.
+
 See also: `_held_slots` spares short batches their jobs.
 """
 
@@ -440,6 +444,8 @@ class Dispatcher:
             may_repeat=may_repeat,
             has_effects=has_effects,
         )
+        if result.has_missed_files and not self.submitter.options.keep:
+            job.note_repeated(record)
         self._finish_task(task, result, cancellations)
 
     def _finish_task(self, task: Task, result: TaskResult, cancellations: int) -> None:

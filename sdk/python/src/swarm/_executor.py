@@ -253,6 +253,7 @@ class Executor(futures.Executor):
         function = ChunkCall(fn, unpacks=True) if is_chunked else fn
         size = chunksize if is_chunked else None
         feeder = MapFeeder[Any](self, function, iterables, size)
+        # A generator that is read later would see later values of its variables than with a pool.
         feeder.feed(buffersize)
         results = feeder.results(deadline)
         return flatten(results) if is_chunked else results

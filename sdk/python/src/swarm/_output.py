@@ -48,13 +48,11 @@ class LineStream:
     Attributes:
         length: The number of bytes received.
         overlap: The last of them.
-        has_emitted: Whether any have been passed on.
     """
 
     def __init__(self, emit: Callable[[bytes], None]) -> None:
         self.length = 0
         self.overlap = b""
-        self.has_emitted = False
         self._emit = emit
         self._hash = hashlib.sha256()
         self._partial_line = bytearray()
@@ -71,7 +69,6 @@ class LineStream:
         if rest.startswith(b"\r") and b"\x1e" not in rest:
             end = len(self._partial_line)
         if end:
-            self.has_emitted = True
             self._emit(bytes(self._partial_line[:end]))
             del self._partial_line[:end]
 
@@ -114,7 +111,7 @@ class TaskOutput:
     @property
     def has_shown_stderr(self) -> bool:
         """Whether a part of standard error has been passed on."""
-        return self._stderr.has_emitted
+        return "stderr" in self._reader.shown_streams
 
     def finish(self, stdout: bytes | None, stderr: bytes | None) -> None:
         """Pass on what is missing of the accepted attempt's streams, except for ``None``."""
@@ -178,7 +175,7 @@ class TaskOutput:
         return True
 
     def _replace_attempt(self, node: str | None) -> None:
-        if self._stdout.has_emitted or self._stderr.has_emitted:
+        if self._reader.shown_streams:
             with _progress.suspended():
                 print_message(
                     f"note: the output so far of task {self._index} of {self._job_id} is from "
@@ -194,10 +191,15 @@ class TaskOutput:
 
 
 class StandardErrorReader:
-    """Separates the text in a task's standard error from its warnings and log records."""
+    """Separates the text in a task's standard error from its warnings and log records.
+
+    Attributes:
+        shown_streams: The names of those of which something has reached the user.
+    """
 
     def __init__(self, inherits_streams: bool = True) -> None:
         self._inherits_streams = inherits_streams
+        self.shown_streams: set[str] = set()
         self._has_reached_tracebacks = False
         self._stream_records: set[bytes] = set()
 
@@ -209,6 +211,8 @@ class StandardErrorReader:
 
     def write(self, name: str, content: bytes) -> None:
         """Write to `stdout` or `stderr`, bypassing a wrapper that the worker has too, or would lack."""
+        if content:
+            self.shown_streams.add(name)
         records = self._stream_records
         is_wrapped = bool(records) and _wire.wrapped_stream_record(name) in records
         stream = getattr(sys, name)
@@ -231,6 +235,7 @@ class StandardErrorReader:
         self._has_reached_tracebacks = bool(marker)
         for position, part in enumerate(RECORD_LINE.split(lines)):
             if position % 2 and (event := _wire.decode_live_event(part)):
+                self.shown_streams.add("stderr")
                 with _progress.suspended():
                     replay_live_event(event)
             elif part.startswith(_wire.WRAPPED_STREAM_PREFIX):

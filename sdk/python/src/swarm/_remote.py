@@ -188,6 +188,15 @@ class RemoteJob:
         """Cancel the job and its later generations, but not the other jobs of its pool."""
         self.client.post(f"/v1/jobs/{self.full_id}/cancel?part=true")
 
+    def note_repeated(self, record: TaskRecord) -> None:
+        """Note that the calls of a finished task run again in a later job of its pool."""
+        if (
+            self.receipt
+            and record["state"] == "failed"
+            and not record.get("is_streamed")
+        ):
+            self.receipt.jobs.repeated_failures[self.full_id] += 1
+
     def next_generation(self) -> RemoteJob | None:
         """Wait for a dynamic job to finish, and return the job that continues it.
 
@@ -227,7 +236,7 @@ class RemoteJob:
                 if remaining:
                     self.details(wait_ms=100)
             if self.receipt:
-                self.receipt.job_ids.append(self.full_id)
+                self.receipt.jobs.ids.append(self.full_id)
         finally:
             finished.set()
 
@@ -273,7 +282,7 @@ class RemoteJob:
             if not failure.needs_isolation(call_count):
                 delivery = _workspace.DeliveryResult()
                 if not is_repeated:
-                    delivery = self._deliver_files(index, record)
+                    delivery = self._deliver_files(index, record, may_repeat)
                 if may_repeat and delivery.is_resolved:
                     output.discard()
                     return TaskResult(has_missed_files=True)
@@ -298,7 +307,7 @@ class RemoteJob:
             self.later_modules.update(missed)
             output.discard()
             return TaskResult(has_missed_files=True)
-        delivery = self._deliver_files(index, record)
+        delivery = self._deliver_files(index, record, may_repeat)
         problem: Error | None = delivery.error
         # The results of these calls go to their parents, which cannot judge them.
         if not problem and (missed_by_children := missed_modules(report.other_events)):
@@ -332,12 +341,13 @@ class RemoteJob:
         return TaskResult(results, problem=problem)
 
     def _deliver_files(
-        self, index: int, record: TaskRecord
+        self, index: int, record: TaskRecord, may_repeat: bool
     ) -> _workspace.DeliveryResult:
         delivery = _workspace.deliver(
             self.connection, self.full_id, index, record, self.attached_in
         )
-        if delivery.error:  # the user may fetch the files again
+        # The user may fetch the files again.
+        if delivery.error and not (may_repeat and delivery.is_resolved):
             self.receipt = None
         return delivery
 
