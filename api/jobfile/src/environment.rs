@@ -1,7 +1,7 @@
 //! Gives each stage of native commands its [`Environment`], and downloads the inputs with a `url`.
 //!
 //! Invariants:
-//! - Only a [`SubmitterResolver`] reads the submitter's installed software or contacts a server.
+//! - Only a `SubmitterResolver` reads the submitter's installed software or contacts a server.
 //!   Nodes have none, so a job that arrives over the HTTP API can do neither.
 //! - The resolver is called only if the rest of the job file is valid, because it may take minutes.
 
@@ -38,7 +38,7 @@ const ARCHITECTURES: [&str; 8] = [
 const URL_SCHEMES: [&str; 3] = ["https://", "http://", "s3://"];
 
 impl SoftwareKeys {
-    /// The keys that are set and need a [`SubmitterResolver`], with their positions.
+    /// The keys that are set and need a `SubmitterResolver`, with their positions.
     fn submitter_keys(&self) -> impl Iterator<Item = Located<&'static str>> {
         let keys = [
             self.image.as_ref().map(|it| it.with_value("image")),

@@ -71,7 +71,7 @@ pub(super) struct JobFileTaskDefinition {
     pub(super) entry: String,
     pub(super) fuel_max: Option<u64>,
     pub(super) canonical_nans: bool,
-    /// One of the [`COMMAND_ONLY_KEYS`] that the table sets, if any, for use in diagnostics.
+    /// One of the `COMMAND_ONLY_KEYS` that the table sets, if any, for use in diagnostics.
     pub(super) command_only_key: Option<LocatedString>,
     pub(super) persistent: Located<bool>,
     pub(super) checkpoint: Option<CheckpointConfig>,

@@ -7,7 +7,7 @@ use swarm_protocol::{AttemptLimits, EnvName, EnvValue};
 
 use super::SandboxedProgram;
 
-/// The program of a [`ProcessBackend`], and the resources that it may use.
+/// The program of a `ProcessBackend`, and the resources that it may use.
 pub struct ProcessBackendOptions<'a> {
     /// The program and its sandbox configuration.
     pub program: &'a SandboxedProgram,

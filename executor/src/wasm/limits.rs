@@ -12,7 +12,7 @@ pub(crate) const TABLE_ELEMENTS_MAX: usize = 100_000;
 /// The maximum number of tables in a module. Compilers emit one, or two with reference types.
 pub(crate) const TABLES_MAX: usize = 8;
 
-/// The stack limit for a guest's WebAssembly frames. [`CompiledModule::run`] uses the caller's
+/// The stack limit for a guest's WebAssembly frames. `CompiledModule::run` uses the caller's
 /// stack, so the calling thread needs twice this much, to leave space for host frames.
 pub const WASM_STACK_BYTES_MAX: usize = 1024 * 1024;
 

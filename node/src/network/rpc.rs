@@ -10,7 +10,7 @@
 //! - A node serves only the requests that the requester's role allows.
 //! - Volunteers have a separate pool of permits, so they cannot starve trusted nodes.
 //!
-//! See also: `blobs` continues a blob transfer after the request; [`LiveTaskOutputRegistry`] has
+//! See also: `blobs` continues a blob transfer after the request; `LiveTaskOutputRegistry` has
 //! the output of tasks; `collector` manages the pins.
 
 use std::pin::pin;
@@ -92,7 +92,7 @@ pub(super) enum PeerRequest {
     RevokeInvitations,
     /// Asks to which nodes the peer has a link that does not go through the sender.
     IndependentLinks,
-    /// Repeats the sender's [`Gossip::Left`], which may not have left its queue before it exits.
+    /// Repeats the sender's `Gossip::Left`, which may not have left its queue before it exits.
     Left { incarnation: u64 },
     /// Keeps the peer's idle workers of a pool from expiring.
     RenewWorkerPool(WorkerPoolId),
