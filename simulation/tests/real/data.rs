@@ -164,12 +164,10 @@ fn lose_two_disks(files: usize, file_bytes: usize) {
 fn wait_until_done(node: &NodeProcess, job: &str) {
     let shown = wait_until("the job to finish", DEADLINE * 5, || {
         Ok(Some(node.show(job)?).filter(|job| job.is_finished()))
-    })
-    .unwrap();
-    assert_eq!(
-        shown.state,
-        JobState::Done,
-        "{}",
+    });
+    assert!(
+        shown.as_ref().is_ok_and(|it| it.state == JobState::Done),
+        "{shown:?}\n{}",
         String::from_utf8_lossy(&node.cli(&["explain", job]).unwrap().stdout)
     );
 }
