@@ -73,3 +73,44 @@ impl UserFileRules for SelectorRules {
 fn describe(error: &IgnorePatternError) -> String {
     format!("cannot be listed: {}", format_error_chain(error))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use swarm_jobfile::{JobFileLoadOptions, parse};
+
+    use super::job_file_rules;
+
+    #[test]
+    fn directory_input_skips_a_link_that_leaves_the_project() {
+        let [base, elsewhere] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let inside = base.path().join("in");
+        fs::create_dir(&inside).unwrap();
+        fs::write(inside.join("a.txt"), "near").unwrap();
+        fs::write(elsewhere.path().join("b.txt"), "far").unwrap();
+        symlink("a.txt", inside.join("alias")).unwrap();
+        symlink(elsewhere.path(), inside.join("data")).unwrap();
+        let options = JobFileLoadOptions {
+            name: None,
+            param_values: Vec::new(),
+            user_files: Some(job_file_rules),
+            list_memory_bytes_max: None,
+            validate: &|_, _| Ok(0),
+            resolve: &|name| Err(name.to_owned()),
+            submitter: None,
+        };
+        let text = "name = 'a'\n[task.a]\ncommand = ['true']\ninputs.d = { dir = 'in' }\n";
+
+        let files = parse(text, base.path(), "job.toml", &options)
+            .unwrap()
+            .files;
+
+        assert_eq!(Vec::from_iter(files.sent.keys()), ["in/a.txt", "in/alias"]);
+        assert_eq!(
+            files.skipped,
+            ["`in/data` is a link that leaves the project"]
+        );
+    }
+}

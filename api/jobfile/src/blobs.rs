@@ -573,8 +573,8 @@ impl<'a> JobBlobLoader<'a> {
                 .map_err(|_| task_path.error("must have 64 hexadecimal digits after `blake3:`"))?;
             return Ok(self.add_module_reference(hash));
         }
-        let path = self.resolve_path(task_path)?;
-        if ModuleReference::is_reference(text) && !path.exists() {
+        self.check_confined(task_path, text)?;
+        if ModuleReference::is_reference(text) && !self.to_local_path(text).exists() {
             let unknown = |reason: String| {
                 task_path
                     .error(format!("cannot be resolved to a module: {reason}"))
@@ -583,7 +583,7 @@ impl<'a> JobBlobLoader<'a> {
             let hash = (self.resolve)(text).map_err(unknown)?;
             return Ok(self.add_module_reference(hash));
         }
-        self.add_module_file(path, task_path, entry)
+        self.add_module_file(self.resolve_path(task_path)?, task_path, entry)
     }
 
     /// Adds a reference to a module that is already stored in the swarm.

@@ -77,24 +77,17 @@ fn items(plan: &JobReadyToSign) -> Vec<String> {
 }
 
 #[test]
-fn symlinks_are_followed_unless_they_are_broken_or_leave_the_project() {
+fn symlinks_are_followed_unless_they_are_broken() {
     let base = temp_dir_with(&["in/run-7/a.txt"]);
-    let elsewhere = temp_dir_with(&["far/b.txt"]);
     let inside = base.path().join("in");
     symlink("run-7", inside.join("latest")).unwrap();
     symlink("run-7/a.txt", inside.join("one.txt")).unwrap();
-    symlink(elsewhere.path().join("far"), inside.join("data")).unwrap();
     let plan = parse_valid_task(&base, "inputs.d = { dir = \"in\" }");
     assert_eq!(
         input_files(&plan),
         ["latest/a.txt", "one.txt", "run-7/a.txt"]
     );
-    assert_eq!(
-        plan.files.skipped,
-        ["`in/data` is a link that leaves the project"]
-    );
 
-    fs::remove_file(inside.join("data")).unwrap();
     symlink("gone", inside.join(".#a.txt")).unwrap();
     symlink("knot", inside.join("knot")).unwrap();
     let _server = UnixListener::bind(inside.join("socket")).unwrap();
