@@ -158,12 +158,12 @@ impl ExcludePatterns {
 }
 
 /// Applies the `exclude` patterns of one walk.
-struct Exclusions<'a> {
+struct ExcludeMatcher<'a> {
     patterns: &'a [ExcludePattern],
     rules: Option<&'a dyn UserFileRules>,
 }
 
-impl Exclusions<'_> {
+impl ExcludeMatcher<'_> {
     /// Returns whether `path` leads to or into something excluded below `root`, which `dir` spells.
     fn matches_location(&self, dir: &str, root: &Path, path: &Path) -> bool {
         if self.patterns.is_empty() {
@@ -329,7 +329,7 @@ pub(super) fn find_files(
     rules: Option<&dyn UserFileRules>,
     is_sent: bool,
 ) -> Result<(Vec<WalkedFile>, BTreeSet<String>), DirectoryWalkError> {
-    let exclude = Exclusions {
+    let exclude = ExcludeMatcher {
         patterns: &exclude.0,
         rules,
     };

@@ -42,9 +42,9 @@ fn fixture_path(name: &str) -> PathBuf {
 }
 
 /// Rules that send every file.
-struct Unrestricted;
+struct SendEveryFile;
 
-impl UserFileRules for Unrestricted {
+impl UserFileRules for SendEveryFile {
     fn check_named(&self, _: &Path, _: &str) -> Result<Option<String>, String> {
         Ok(None)
     }
@@ -68,7 +68,7 @@ impl UserFileRules for Unrestricted {
 }
 
 fn unrestricted(_: &Path) -> Box<dyn UserFileRules> {
-    Box::new(Unrestricted)
+    Box::new(SendEveryFile)
 }
 
 fn options() -> JobFileLoadOptions<'static> {
