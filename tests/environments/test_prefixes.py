@@ -71,6 +71,28 @@ class TestPythonInstallations:
         assert_prints_everywhere(machines, ".venv/bin/edition", "inside\n")
         assert machine.files() == files
 
+    def test_editable_install_outside_the_project_needs_no_question(
+        self, machine, machines
+    ):
+        site = self.create_virtual_environment(machine, f"{HOME}/venv", edition="any")
+        source = f"{HOME}/library"
+        machine.write(
+            {
+                f"{site}/library.pth": f"{source}\n",
+                f"{source}/units/__init__.py": "",
+                f"{source}/units/counts.py": "DOZEN = 12\n",
+                f"{source}/pairs.py": "PAIR = 2\n",
+                f"{source}/notes.txt": "mine\n",
+                "main.py": "import pairs, units.counts as u\nprint(pairs.PAIR * u.DOZEN)\n",
+                "peek.py": "import pairs\nopen(pairs.__file__[:-8] + 'notes.txt').read()\n",
+            }
+        )
+
+        activate = "source ~/venv/bin/activate"
+        assert_prints_everywhere(machines, "python main.py", "24\n", before=activate)
+        run = machine.run(f"{activate}; swarm run --once python peek.py")
+        assert_failed(run, "notes.txt", "--include")
+
     def test_script_is_refused_if_no_python_is_new_enough(self, machine):
         machine.write({"future.py": script_that_requires(">=3.99")})
         run = machine.run("swarm run future.py")
@@ -85,7 +107,11 @@ class TestPythonInstallations:
         assert_prints_everywhere(machines, "present.py", "started\n")
 
     def create_virtual_environment(self, machine, prefix, *, edition):
-        """Create one with a module and a program that are both called `edition`."""
+        """Create one with a module and a program that are both called `edition`.
+
+        Returns:
+            Its `site-packages` directory.
+        """
         site = machine.succeed(
             f"{PYTHON} -m venv --without-pip {prefix}"
             f" && {prefix}/bin/python -c 'import site; print(site.getsitepackages()[0])'"
@@ -97,6 +123,7 @@ class TestPythonInstallations:
                 f"{prefix}/bin/edition": program,
             }
         )
+        return site
 
 
 def script_that_requires(versions):

@@ -24,7 +24,6 @@ use swarm_protocol::workspace::{
     WorkspaceManifest,
 };
 use swarm_protocol::{COMMAND_STAGE_NAME, Hash, InPlaceProof, JobSpec};
-use swarm_workspace::capture::cover_with;
 
 use super::commands::CapturedCommands;
 use super::machines::RunOnAllTarget;
@@ -145,9 +144,8 @@ impl<'a> CommandJobBuilder<'a> {
         let software_history = self.software_history()?;
         let CommandSoftware { environment, shell } =
             software.get_or_build(self.args, target, &self.captured, &checked.spec.stages[0])?;
-        let mounts = environment.common_mounts();
         let workspace = &mut self.captured.workspace;
-        cover_with(&mut workspace.manifest, &mut workspace.tasks, &mounts);
+        environment.adapt_workspace(&mut workspace.manifest, &mut workspace.tasks)?;
         let variants = self.proof.is_none().then(|| environment.variants_table());
         let task = JobFileTable::new().with_optional("environment", variants);
         let mut plan = self.parse(task, shell)?;

@@ -20,7 +20,7 @@ use swarm_protocol::workspace::{
 use swarm_protocol::{TaskIndexRange, codec};
 use swarm_workspace::capture::{
     Addition, CaptureError, CapturedBlob, MissChecker, MissHandling, MissedPath, PathToAskFor,
-    WorkspaceAdjustments, cover_with,
+    WorkspaceAdjustments,
 };
 
 use super::project_record::ProjectRecord;
@@ -191,7 +191,7 @@ impl MissResolver {
         let mut environment = None;
         if let Some(recipe) = plan.software.clone().filter(|_| !new_programs.is_empty()) {
             let built = self.build_environment(job, recipe).await?;
-            cover_with(&mut manifest, &mut tasks, &built.common_mounts());
+            built.adapt_workspace(&mut manifest, &mut tasks)?;
             plan.environment = built.summary();
             environment = Some(built);
         }

@@ -55,6 +55,7 @@ impl LocalSoftwareRequest<'_> {
         Ok(BuiltEnvironment {
             packed: inferred.packed,
             contents: inferred.shipped_programs,
+            import_directories: inferred.import_directories,
             versions: inferred.versions,
             images: Vec::new(),
         })

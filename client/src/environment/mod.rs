@@ -17,15 +17,17 @@ mod shipping;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use swarm_api::ApiError;
 use swarm_api::view::{NodeListEntry, NodeState};
 use swarm_environment::{NodePlatform, PackedEnvironment};
 use swarm_jobfile::{BlobContentSource, JobFileTable, JobFileValue, LocalBlobToUpload};
 use swarm_protocol::limits::DESCRIPTION_BYTES_MAX;
-use swarm_protocol::workspace::WorkspacePath;
+use swarm_protocol::workspace::{WorkspaceManifest, WorkspacePath, WorkspaceTask};
 use swarm_protocol::{
     ANY_COMMAND, COMMAND_LABEL_PREFIX, DIRECTORY_LABEL_PREFIX, ENVIRONMENT_MANIFEST_BYTES_MAX,
     EnvironmentManifest, EnvironmentTarget, EnvironmentVariant, Hash, JobSpec, SYSTEM_LABEL, codec,
 };
+use swarm_workspace::capture::{add_listings, cover_with};
 
 pub use self::image::{ImageRequest, ImageShell};
 pub use self::inferred::{
@@ -36,6 +38,7 @@ pub use self::pack::{PackContext, PackRequest};
 pub use self::recipe::SoftwareRecipe;
 pub use self::shipping::{EnvironmentSummary, upload_job_blobs};
 
+use crate::error::capture_error;
 use crate::frontend::Frontend;
 
 /// An environment that is ready to be uploaded.
@@ -44,6 +47,8 @@ pub struct BuiltEnvironment {
     pub packed: PackedEnvironment,
     /// The programs or images in it, for messages.
     pub contents: Vec<String>,
+    /// The directories of editable installs from which it has only the modules.
+    pub import_directories: BTreeSet<PathBuf>,
     /// The submitter's versions of system programs.
     pub versions: BTreeMap<String, String>,
     /// Each image with its digest.
@@ -73,8 +78,21 @@ impl BuiltEnvironment {
         JobFileTable::new().with("variants", Vec::from_iter(variants))
     }
 
+    /// Lets a workspace's tasks list the directories that the environment provides, or takes modules
+    /// from. Python lists those for every import, which would otherwise be a miss.
+    pub fn adapt_workspace(
+        &self,
+        manifest: &mut WorkspaceManifest,
+        tasks: &mut [WorkspaceTask],
+    ) -> Result<(), ApiError> {
+        add_listings(manifest, tasks, &self.import_directories)
+            .map_err(|error| capture_error(&error))?;
+        cover_with(manifest, tasks, &self.common_mounts());
+        Ok(())
+    }
+
     /// The paths that the environment provides on every node.
-    pub fn common_mounts(&self) -> BTreeSet<WorkspacePath> {
+    fn common_mounts(&self) -> BTreeSet<WorkspacePath> {
         let variants = self.packed.environment.variants.iter();
         let mounts = variants.map(|variant| self.manifest(variant).mounts);
         mounts.reduce(|a, b| &a & &b).unwrap_or_default()

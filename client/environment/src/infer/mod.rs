@@ -139,6 +139,8 @@ pub struct InferredEnvironment {
     pub packed: PackedEnvironment,
     /// The names to use in a message about what is shipped.
     pub shipped_programs: Vec<String>,
+    /// The directories of editable installs from which only the modules are shipped.
+    pub import_directories: BTreeSet<PathBuf>,
     /// The versions of the submitter's system programs. Empty unless a known node will use its own.
     pub versions: BTreeMap<String, String>,
     /// Messages for the user, without the `warning:` prefix.
@@ -246,6 +248,7 @@ impl<'a> VariantPacker<'a> {
         auto_bytes_max: u64,
     ) -> Result<InferredEnvironment, InferenceError> {
         self.result.shipped_programs = plan.shipped_programs;
+        self.result.import_directories = plan.import_directories;
         self.result.warnings = plan.warnings;
         if let Some(native) = plan.native {
             let root_layers = self.pack_root(&native, auto_bytes_max, plan.installed.as_ref())?;

@@ -24,6 +24,7 @@ pub(super) struct EnvironmentPlan {
     pub native: Option<NativePlan>,
     pub installed: Option<InstalledPlan>,
     pub shipped_programs: Vec<String>,
+    pub import_directories: BTreeSet<PathBuf>,
     pub warnings: Vec<String>,
 }
 
@@ -94,6 +95,7 @@ impl EnvironmentPlan {
             native,
             installed,
             shipped_programs: notable_programs(selection.found_programs),
+            import_directories: selection.import_directories,
             warnings,
         })
     }

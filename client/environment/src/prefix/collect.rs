@@ -415,6 +415,9 @@ impl PrefixCollector<'_> {
         if !path.is_dir() || self.is_in_workspace(&path) {
             return self.add_source(&path);
         }
+        if !layout::is_shared_directory(&path, std::env::home_dir().as_deref()) {
+            self.contents.import_directories.insert(path.clone());
+        }
         let mut modules = editable::importable_children(&path)?;
         modules.retain(|it| self.accepts_module(it));
         let mut selection = ModuleSelection::default();

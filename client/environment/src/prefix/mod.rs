@@ -84,6 +84,8 @@ pub struct PrefixContents {
     pub layers: Vec<LayerContents>,
     /// The layers' paths outside the system directories. None is inside another.
     pub mounts: BTreeSet<PathBuf>,
+    /// The directories of editable installs from which the layers have only the modules.
+    pub import_directories: BTreeSet<PathBuf>,
     /// The ELF files in the layers, whose libraries must be shipped too.
     pub binaries: Vec<PathBuf>,
     /// Programs in system directories that the prefix links to, such as `/usr/bin/python3`.

@@ -74,7 +74,7 @@ pub use self::listing::{
 };
 pub use self::misses::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_ENTRIES_MAX, AddedFiles, Addition, MissChecker, MissHandling,
-    MissedPath, PathToAskFor, SETTING_BYTES_MAX, TaskMisses, WorkspaceAdjustments,
+    MissedPath, PathToAskFor, SETTING_BYTES_MAX, TaskMisses, WorkspaceAdjustments, add_listings,
 };
 pub use self::named::is_script;
 use self::plan::{PathUse, WorkspacePlanner, paths_used_as};

@@ -46,6 +46,7 @@ pub(super) struct ProgramSelection<'a> {
     pub wrappers: BTreeMap<String, LayerEntry>,
     /// The directories that precede the user's `PATH`.
     pub leading_directories: Vec<PathBuf>,
+    pub import_directories: BTreeSet<PathBuf>,
     pub warnings: BTreeSet<String>,
 
     request: &'a InferenceRequest<'a>,
@@ -106,6 +107,7 @@ impl<'a> ProgramSelection<'a> {
             found_programs: Vec::new(),
             wrappers: BTreeMap::new(),
             leading_directories: Vec::new(),
+            import_directories: BTreeSet::new(),
             warnings: BTreeSet::new(),
             request,
             is_linux,
@@ -191,6 +193,7 @@ impl<'a> ProgramSelection<'a> {
             self.files.add_complete_mount(mount);
         }
         self.add_package_layers(contents.layers);
+        self.import_directories.extend(contents.import_directories);
         self.warnings.extend(contents.warnings);
         for program in &contents.system_programs {
             self.add_base_interpreter(program);

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::rc::Rc;
 
 use swarm_protocol::workspace::{
@@ -27,7 +28,7 @@ use crate::capture::stamps::HashCache;
 use crate::capture::{
     CaptureError, CaptureProgress, CaptureRequest, CapturedBlob, CapturedWorkspace, InvokedPrograms,
 };
-use crate::selector::is_temporary_directory;
+use crate::selector::{is_temporary_directory, to_workspace_path};
 
 const COMPLETE: EntryKind = EntryKind::Directory(DirectoryListing::Complete);
 const PARTIAL: EntryKind = EntryKind::Directory(DirectoryListing::Partial);
@@ -152,15 +153,40 @@ impl MissChecker {
                 changed.insert(path);
             }
         }
-        for task in tasks.iter_mut() {
-            task.entries.retain(|path, entry| {
-                let hides_more = is_placeholder(entry) || entry.kind == PARTIAL;
-                !(hides_more && changed.contains(path))
-            });
-        }
+        reveal_to_tasks(tasks, &changed);
         omit(manifest, tasks, &self.adjustments.without);
         Ok(added)
     }
+}
+
+/// Adds the names in some directories to a workspace, but no content and no deeper level. Blocks.
+///
+/// # Errors
+///
+/// If one of the job's patterns is invalid.
+pub fn add_listings(
+    manifest: &mut WorkspaceManifest,
+    tasks: &mut [WorkspaceTask],
+    directories: &BTreeSet<PathBuf>,
+) -> Result<(), CaptureError> {
+    if directories.is_empty() {
+        return Ok(());
+    }
+    let mut checker = MissChecker::new(manifest, tasks, WorkspaceAdjustments::default())?;
+    let file_system = &mut LocalFileSystem::default();
+    let mut extender = WorkspaceExtender::new(&mut checker, file_system);
+    for directory in directories.iter().cloned().filter_map(to_workspace_path) {
+        if extender
+            .children(&directory, AUTOMATIC_ENTRIES_MAX)
+            .is_some()
+        {
+            extender.list(&directory);
+        }
+    }
+    reveal_to_tasks(tasks, &merge(&mut manifest.entries, extender.entries));
+    omit(manifest, tasks, &manifest.without.clone());
+    record_listing_orders(manifest, tasks, file_system);
+    Ok(())
 }
 
 impl<'a> WorkspaceExtender<'a> {
@@ -433,6 +459,16 @@ fn merge(entries: &mut WorkspaceEntries, new: WorkspaceEntries) -> BTreeSet<Work
         changed.insert(path);
     }
     changed
+}
+
+/// Removes the entries of single tasks that would hide what the `changed` common ones have gained.
+fn reveal_to_tasks(tasks: &mut [WorkspaceTask], changed: &BTreeSet<WorkspacePath>) {
+    for task in tasks {
+        task.entries.retain(|path, entry| {
+            let hides_more = is_placeholder(entry) || entry.kind == PARTIAL;
+            !(hides_more && changed.contains(path))
+        });
+    }
 }
 
 /// Removes the entries at and below the paths, unless the job names a file there.

@@ -27,7 +27,7 @@ use swarm_protocol::workspace::{
     WorkspaceViolation, WriteScope,
 };
 
-pub use self::extension::AddedFiles;
+pub use self::extension::{AddedFiles, add_listings};
 pub use self::planning::PathToAskFor;
 use super::InvokedPrograms;
 use super::file_system::{LocalFileSystem, ResolvedPath, is_lock_contended, local_path};
