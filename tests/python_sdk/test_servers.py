@@ -161,6 +161,22 @@ def test_call_that_has_run_again_leaves_no_failure(cluster: Cluster) -> None:
     wait_until(lambda: {job["state"] for job in cluster.pool_jobs()} == {"done"})
 
 
+@pytest.mark.parametrize("call_count", [1, 20])
+def test_map_that_has_run_again_leaves_no_failure(
+    cluster: Cluster, call_count: int
+) -> None:
+    Path(".data").mkdir()
+    Path(".data/a").write_text("content")
+    earlier = {job["id"] for job in cluster.jobs("--all")}
+
+    def states() -> set[str]:
+        return {it["state"] for it in cluster.jobs("--all") if it["id"] not in earlier}
+
+    reads = ["open('atad.'[::-1] + '/a').read()"] * call_count
+    assert list(swarm.map(eval, reads, chunksize=1)) == ["content"] * call_count
+    wait_until(lambda: states() == {"done"})
+
+
 def test_calls_keep_to_jobs_once_a_node_has_not_served_them(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

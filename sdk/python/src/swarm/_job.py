@@ -292,6 +292,8 @@ class ResultCollector:
             task = job.read_task(index, record, call_count, may_repeat=may_repeat)
             if task.has_missed_files:
                 missed.append(batch)
+                if submitter and not submitter.options.keep:
+                    job.note_repeated(record)
             elif task.needs_isolation(call_count) and not self._is_cancelled:
                 singles = zip(batch.indexes, batch.calls, strict=True)
                 self._submit_again(

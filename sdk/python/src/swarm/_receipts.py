@@ -28,8 +28,7 @@ class DeliveredJobs:
 
     Attributes:
         ids: The jobs whose output and files have all arrived.
-        repeated_failures: For a job of a pool, how many of its failed tasks have run again in
-            a later one.
+        repeated_failures: How many of a job's failed tasks have run again in a later one.
     """
 
     ids: list[str] = field(default_factory=list)
@@ -84,7 +83,7 @@ class DeliveryReporter:
         # A job with failures is kept, for `swarm logs` and `swarm retry`.
         if details["state"] == "done":
             self._client.post(f"/v1/jobs/{job_id}/delivered")
-        elif details["state"] == "failed" and details["failed"] == repeated_failures:
-            # Otherwise `swarm ls` would list a pool as failed although all its calls have returned.
+        elif repeated_failures and details["failed"] == repeated_failures:
+            # Otherwise `swarm ls` would list a failure although all calls have returned.
             with self._client.open("DELETE", f"/v1/jobs/{job_id}?part=true"):
                 pass

@@ -189,7 +189,7 @@ class RemoteJob:
         self.client.post(f"/v1/jobs/{self.full_id}/cancel?part=true")
 
     def note_repeated(self, record: TaskRecord) -> None:
-        """Note that the calls of a finished task run again in a later job of its pool."""
+        """Note that the calls of a finished task run again in a later job."""
         if (
             self.receipt
             and record["state"] == "failed"
