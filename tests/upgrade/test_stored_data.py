@@ -22,7 +22,7 @@ from tests.upgrade.write_fixture import (
     REMOVED_NODE,
 )
 
-RELEASES = ["0.2.0"]
+RELEASES = ["0.2.0", "0.3.0"]
 
 
 @pytest.fixture(scope="module", params=RELEASES)

@@ -35,8 +35,16 @@ fn two_thousand_generated_runs_are_undone() {
 
 /// The log names inodes, so no copy of its run's files can be undone completely.
 #[test]
-fn log_of_release_0_2_0_is_read_completely() {
-    let bytes = include_bytes!("../../../../tests/upgrade/fixtures/0.2.0-undo.log");
+fn logs_of_releases_are_read_completely() {
+    check_log_of_release(include_bytes!(
+        "../../../../tests/upgrade/fixtures/0.2.0-undo.log"
+    ));
+    check_log_of_release(include_bytes!(
+        "../../../../tests/upgrade/fixtures/0.3.0-undo.log"
+    ));
+}
+
+fn check_log_of_release(bytes: &[u8]) {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join(LOG_NAME), bytes).unwrap();
 
@@ -59,6 +67,10 @@ fn log_of_release_0_2_0_is_read_completely() {
                 old: Original::Absent,
                 ..
             } => "created".to_owned(),
+            RecordedChange::Moved { from, .. } => {
+                let to = step.path.display_from(base);
+                return format!("{}: moved to {to}", from.display_from(base));
+            }
             RecordedChange::Appended { old, .. } => format!("appended to {} bytes", old.len),
             RecordedChange::Metadata { .. } => "metadata set".to_owned(),
             other => format!("{other:?}"),
