@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_protocol::lattice::TerminalTaskState;
-use swarm_protocol::{Hash, JobId, Message, Node, ShardId};
+use swarm_protocol::{Event, Hash, JobId, Message, Node, ShardId};
 use swarm_store::StoreError;
 
 use crate::virtual_time::faults::FaultKind;
@@ -260,6 +260,15 @@ impl SimWorld {
             && !is_only_permanent
             && self.find_unreplicated_data(node).is_none()
             && !self.has_only_tombstone(node)
+            && !self.has_unhandled_fetch()
+    }
+
+    /// Whether a suspended node has yet to learn that a fetch has ended. Its copies look durable, but
+    /// it has not recorded them, and would drop them after a crash.
+    fn has_unhandled_fetch(&self) -> bool {
+        let processes = self.machines.iter().flat_map(|it| &it.process);
+        let mut events = processes.flat_map(|it| &it.inbox);
+        events.any(|it| matches!(it, Event::Fetched { .. }))
     }
 
     /// Whether a job that another running node still knows has expired only on this node. Its
