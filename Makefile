@@ -7,6 +7,8 @@ OF_BARE ?= 0.03
 FUZZ_TARGETS ?= wire handshake job_file layer
 FUZZ_SECONDS ?= 600
 TIER ?= quick
+# With --examples, Cargo selects the same features as for the tests, which then reuse this build.
+DEBUG_BUILD = $(CARGO) build --locked --workspace --bin swarm --examples
 
 .PHONY: help setup demo test test-full test-vm fix build bench docs dist fuzz deny
 
@@ -22,7 +24,7 @@ setup: ## Install what building and testing need, as the other targets do; TIER=
 demo: ## Run a job on three nodes and destroy its submitter; UI=1 keeps them running, BIN=FILE skips the build
 ifndef BIN
 	@.ci/setup
-	$(CARGO) build --locked --workspace --bin swarm
+	$(DEBUG_BUILD)
 endif
 	examples/demo.sh $(or $(BIN),$(TARGET_DIR)/debug/swarm)
 
@@ -35,7 +37,7 @@ test-full: ## Also run the slow tests: whole corpora, more simulator seeds, Snak
 test-vm: ## Test the package, systemd, Slurm and power loss in a virtual machine; needs root, BIN=FILE skips the build
 	@$(MAKE) --no-print-directory setup
 ifndef BIN
-	$(CARGO) build --locked --workspace --bins
+	$(DEBUG_BUILD)
 endif
 	.ci/test-vm $(or $(BIN),$(TARGET_DIR)/debug/swarm)
 
@@ -52,7 +54,7 @@ bench: build ## Measure throughput and latency; bench/README.md has the comparis
 	$(TARGET_DIR)/release/swarm-sim bench --at-least $(OF_BARE)
 
 docs: setup ## Build the documentation site in target/site, check its links and run its commands; needs mdbook
-	$(CARGO) build --locked --workspace --bins
+	$(DEBUG_BUILD)
 	docs/site/build $(TARGET_DIR)/debug/swarm $(TARGET_DIR)/site
 	PATH="$(VENV)/bin:$$PATH" docs/site/check-commands $(TARGET_DIR)/debug/swarm
 
