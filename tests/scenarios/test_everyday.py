@@ -32,6 +32,7 @@ HOME_FILES = {
     ".ssh/id_ed25519": "key\n",
     ".jq": "def double: . * 2;\n",
     ".local/bin/shout": "#!/bin/sh\ntr a-z A-Z\n",
+    "editable/rates.py": "BASE = 2\n",
 }
 PROJECT_FILES = {
     ".gitignore": "data/\n.venv/\nnode_modules/\ntarget/\nbuild/\n__pycache__/\n",
@@ -46,7 +47,8 @@ PROJECT_FILES = {
     "    (tmp_path / 'a').write_text('x y')\n    assert words.count(tmp_path / 'a') == 2\n",
     "tests/test_data.py": "import pathlib, words\n\ndef test_data():\n"
     "    assert words.count(pathlib.Path('data', 's1.txt')) == 2\n",
-    "train.py": "import sys, units\nprint(units.SCALE * float(sys.argv[1]))\n",
+    "train.py": "import sys, rates, units\n"
+    "print(rates.BASE + units.SCALE * float(sys.argv[1]))\n",
     "plot.py": "import sys\nimport matplotlib.pyplot as plt\nplt.plot([1, 2])\n"
     "plt.savefig(sys.argv[1] + '.png')\n",
     "report.py": "import logging.handlers, sys\n"
@@ -71,6 +73,7 @@ SETUP = """set -e
     git init -q; git add .; git commit -qm 'Count words'; echo more >> README.md
     uv sync -q --offline --python /usr/bin/python3
     echo 'SCALE = 3' > "$(echo .venv/lib/*/site-packages)/units.py"
+    echo ~/editable > "$(echo .venv/lib/*/site-packages)/rates.pth"
 """
 # A login shell puts this directory first.
 PROFILE = "export PATH=~/.local/bin:$PATH; "

@@ -501,6 +501,29 @@ fn multipart_job_runs_and_outputs_are_served_by_path() {
 }
 
 #[test]
+fn exclude_leaves_out_only_the_uploaded_files_that_match() {
+    let dir = TestDir::new();
+    let node = TestNode::start(&dir);
+    let hello = fs::read(dir.path("hello.wasm")).unwrap();
+    let job = b"name = \"sent\"\n[task.hello]\nwasm = \"hello.wasm\"\n\
+                inputs.data = { dir = \"in\", exclude = [\"*.db\"] }\n";
+    let files: [(&str, &[u8]); 5] = [
+        ("job", job),
+        ("hello.wasm", &hello),
+        ("in/a.txt", b"text"),
+        ("in/b.db", b"rows"),
+        ("in/b.db-wal", b"more rows"),
+    ];
+
+    let planned = HttpClient::new(&dir, &node)
+        .post_multipart("/v1/jobs?plan=true", &[], &files)
+        .json();
+
+    let sent = Vec::from_iter(planned["files"].as_object().unwrap().keys());
+    assert_eq!(sent, ["in/a.txt", "in/b.db-wal"], "{planned}");
+}
+
+#[test]
 fn packed_outputs_are_served_as_files() {
     let dir = TestDir::closed();
     let node = TestNode::start(&dir);
