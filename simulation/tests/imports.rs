@@ -200,9 +200,6 @@ const FORBIDDEN_IN_DAEMON: [&str; 4] = [
     "swarm-workspace",
 ];
 
-/// Dependencies that only enable features of other crates.
-const FEATURE_DEPENDENCIES: [&str; 2] = ["hashbrown", "idna"];
-
 fn metadata() -> Value {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     let output = Command::new(env!("CARGO"))
@@ -309,7 +306,7 @@ fn every_dependency_is_used() {
                 format!("with = \"{path}\""),
             ];
             assert!(
-                uses.iter().any(|it| code.contains(it)) || FEATURE_DEPENDENCIES.contains(&name),
+                uses.iter().any(|it| code.contains(it)),
                 "{} does not use {name}",
                 manifest.display()
             );
