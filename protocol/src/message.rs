@@ -818,7 +818,8 @@ impl JobStatus {
             .iter()
             .all(|(tasks, counts)| counts.finished() >= *tasks);
         match (ended, self.have_all_succeeded(), self.stop) {
-            (true, true, _) if self.awaits_audit() => JobState::Running,
+            (true, true, None) if self.awaits_audit() => JobState::Running,
+            (true, true, Some(_)) if self.awaits_audit() => JobState::Stopping,
             (true, true, _) if self.audit.stale.is_empty() => JobState::Done,
             (true, true, _) => JobState::Failed,
             (true, false, Some(JobStopCause::Cancelled)) if self.counts().cancelled > 0 => {
@@ -838,5 +839,32 @@ impl JobState {
     /// Whether the state is final.
     pub const fn is_terminal(self) -> bool {
         matches!(self, Self::Done | Self::Failed | Self::Cancelled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cancelled_job_is_not_running_during_its_audit() {
+        let counts = FinishedTaskCounts {
+            done: 1,
+            doubts: 1,
+            ..FinishedTaskCounts::default()
+        };
+        let mut status = JobStatus {
+            stages: vec![(1, counts)],
+            stop: None,
+            findings: BTreeMap::new(),
+            audit: AuditVerdict::default(),
+        };
+        assert_eq!(status.state(), JobState::Running);
+
+        status.stop = Some(JobStopCause::Cancelled);
+        assert_eq!(status.state(), JobState::Stopping);
+
+        status.audit.doubts = 1;
+        assert_eq!(status.state(), JobState::Done);
     }
 }
