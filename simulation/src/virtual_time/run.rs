@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use swarm_protocol::{Hash, JobId, NodeId, OutputBlob, Query, ShardId, Time};
+use swarm_protocol::{DataRelease, Hash, JobId, NodeId, OutputBlob, Query, ShardId, Time};
 
 use crate::virtual_time::event_counts::SimFaultAndEventCounts;
 use crate::virtual_time::faults::untrusted::forbids_disk_loss;
@@ -25,6 +25,9 @@ pub(crate) const FINISH_TIMEOUT: Duration = Duration::from_secs(180);
 /// Minimum wait after the fault phase before results are queried. The last nodes to start change
 /// the replica sets, and membership views take 10 s to settle.
 const SETTLE_TIME_MIN: Duration = Duration::from_secs(12);
+/// How long the replicas are given to take over the facts of former ones: several rounds of
+/// anti-entropy.
+const HANDOVER_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of rounds of final queries. They are repeated because an unacknowledged job may
 /// keep crashing nodes after the fault phase.
 const FINAL_QUERY_ROUNDS_MAX: usize = 10;
@@ -270,23 +273,42 @@ impl SimWorld {
         while self.now() < quiet_from(self).min(deadline) && self.violation.is_none() {
             self.run_until(quiet_from(self));
         }
+        let handover_deadline = self.now() + HANDOVER_TIME_MAX;
         loop {
             self.poll_replicas();
+            let has_settled = |shard| {
+                digests_match(&self.replica_digests(shard))
+                    && (self.now() >= handover_deadline || !self.awaits_handover(shard))
+            };
             let jobs = self.clients.acknowledged.iter();
             let mut shards = jobs.flat_map(|job| self.shards_of(*job));
             // With a hostile node, replicas may never converge, and not every such run checks
             // convergence.
             let is_late = self.hostile.is_some() && self.now() >= deadline;
-            if self.violation.is_some()
-                || is_late
-                || shards.all(|shard| digests_match(&self.replica_digests(shard)))
-            {
+            if self.violation.is_some() || is_late || shards.all(has_settled) {
                 break;
             }
         }
         self.observe(&SimObservation::Settled);
         self.observe_roster();
         self.observe_state_sizes();
+    }
+
+    /// Whether a former replica may have results of tasks that the current ones took for cancelled.
+    /// They accept results whose blobs were released only once they have learned of the release.
+    fn awaits_handover(&self, shard: ShardId) -> bool {
+        let core_of = |id: NodeId| {
+            let machine = self.machines.iter().find(|it| it.id == id)?;
+            Some(&machine.process.as_ref()?.core)
+        };
+        let processes = self.machines.iter().flat_map(|it| &it.process);
+        processes.map(|it| &it.core).any(|core| {
+            let (data, status) = (core.job_data(shard.job), core.job_status(shard.job));
+            let mut replicas = core.shard_replicas(shard).into_iter().filter_map(core_of);
+            data.is_some_and(|it| it.release != DataRelease::Nothing)
+                && status.is_some_and(|it| it.stop.is_some())
+                && !replicas.any(|replica| replica.has_all_facts_of(core, shard))
+        })
     }
 
     /// The shard's digest on every node that any node considers one of its replicas. Eventually all
