@@ -276,16 +276,19 @@ impl SimWorld {
         let handover_deadline = self.now() + HANDOVER_TIME_MAX;
         loop {
             self.poll_replicas();
-            let has_settled = |shard| {
-                digests_match(&self.replica_digests(shard))
-                    && (self.now() >= handover_deadline || !self.awaits_handover(shard))
-            };
+            let submitted = self.clients.submitted.iter();
+            let mut queried = submitted.flat_map(|job| self.shards_of(*job));
+            let is_handed_over = self.now() >= handover_deadline
+                || !queried.any(|shard| self.awaits_handover(shard));
             let jobs = self.clients.acknowledged.iter();
             let mut shards = jobs.flat_map(|job| self.shards_of(*job));
             // With a hostile node, replicas may never converge, and not every such run checks
             // convergence.
             let is_late = self.hostile.is_some() && self.now() >= deadline;
-            if self.violation.is_some() || is_late || shards.all(has_settled) {
+            if self.violation.is_some()
+                || is_late
+                || is_handed_over && shards.all(|shard| digests_match(&self.replica_digests(shard)))
+            {
                 break;
             }
         }
