@@ -9,7 +9,8 @@
 //!   by then.
 //! - A new coordinator raises no quota for [`COORDINATOR_WARMUP`], by which time every arbiter has
 //!   reported its quota.
-//! - The tasks of a deposed arbiter keep running uncounted until the next arbiter takes them over.
+//! - An arbiter that steps down counts the shard's running tasks for another [`COORDINATOR_WARMUP`],
+//!   by which time its successor has reported them.
 //! - Each side of a partition has a coordinator, so up to twice as many tasks may run. This
 //!   tolerance is documented.
 
@@ -20,7 +21,7 @@ use crate::jobs::JobTable;
 use crate::placement::PlacementKey;
 use crate::shards::ShardTable;
 use crate::swarm::NodeContext;
-use crate::{JobId, Message, NodeId, Time};
+use crate::{JobId, Message, NodeId, ShardId, Time};
 
 /// How long a new coordinator waits before raising any quota, so that every arbiter can report the
 /// quota it holds: two heartbeats.
@@ -48,6 +49,8 @@ struct HeldConcurrencyQuota {
     /// The sequence number of the last quota request for this job.
     number: u64,
     holds: u32,
+    /// When this node has stepped down from a shard, and how many of its tasks were leased.
+    handed_over: Vec<(Time, u32)>,
 }
 
 #[derive(Debug)]
@@ -146,8 +149,20 @@ impl ShardTable {
 
     fn leased_of_job(&self, job: JobId) -> u32 {
         let open = self.unfinished_shards_of(job).into_iter();
+        let own = self.scheduler.quotas.own.get(&job);
+        let handed_over = own.into_iter().flat_map(|own| &own.handed_over);
         open.map(|id| self.leased_of(id))
+            .chain(handed_over.map(|(_, leased)| *leased))
             .fold(0, u32::saturating_add)
+    }
+
+    /// Keeps the quota of a shard's running tasks from this node's other shards after it steps down.
+    pub(super) fn reserve_quota_for_successor(&mut self, now: Time, id: ShardId) {
+        let leased = self.leased_of(id);
+        let own = self.scheduler.quotas.own.get_mut(&id.job);
+        if let Some(own) = own.filter(|_| leased > 0) {
+            own.handed_over.push((now, leased));
+        }
     }
 
     /// Reports the quotas that this node holds and requests as much as it could use. Called every
@@ -171,6 +186,10 @@ impl ShardTable {
             .quotas
             .own
             .retain(|job, _| wants.contains_key(job));
+        for own in self.scheduler.quotas.own.values_mut() {
+            let is_over = |(at, _): &mut (Time, u32)| cx.now.since(*at) >= COORDINATOR_WARMUP;
+            self.scheduler.grants_changed |= own.handed_over.extract_if(.., is_over).count() > 0;
+        }
         for (job, wants) in wants {
             let leased = self.leased_of_job(job);
             let shares = &mut self.scheduler.quotas;

@@ -275,6 +275,7 @@ impl ShardTable {
     /// Ends this node's term as arbiter and fences its workers, which then look for the next
     /// arbiter.
     pub(crate) fn step_down(&mut self, cx: &mut NodeContext, id: ShardId) {
+        self.reserve_quota_for_successor(cx.now, id);
         let Some(arbiter) = self.shard_mut(id).and_then(|shard| shard.arbiter.take()) else {
             return;
         };
