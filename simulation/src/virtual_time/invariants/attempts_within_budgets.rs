@@ -2,8 +2,8 @@
 //! failures, `retry.lost_max` after lost nodes, and a limit on attempts that nodes rejected.
 //!
 //! Each side of a network partition may spend a full budget, so the precise rules are:
-//! - Within one epoch, a budget is exceeded by at most one attempt. The allowance applies again
-//!   each time the arbiter loses its state, because it may then reuse an epoch.
+//! - The attempts that start in one epoch exceed a budget by at most one. The allowance applies
+//!   again each time the arbiter loses its state, because it may then reuse an epoch.
 //! - A node that has reported a task as finished, or its budget as exhausted, never grants the task
 //!   again.
 //! - Attempts that their worker resumed or released count against no budget, since a node may
@@ -243,13 +243,13 @@ fn check_per_epoch_budgets(
     attempts: &ChargedAttempts,
     state_losses: &BTreeMap<u64, usize>,
 ) -> Result<(), String> {
-    let epochs: BTreeSet<_> = attempts.keys().map(|attempt| attempt.epoch).collect();
+    let epochs: BTreeSet<_> = attempts.values().map(|it| it.started_as.epoch).collect();
     for epoch in epochs {
         let epoch_uses = 1 + state_losses.get(&epoch.tiebreaker).copied().unwrap_or(0);
         for budget in BUDGETS {
             let of_epoch: ChargedAttempts = attempts
                 .iter()
-                .filter(|(it, _)| it.epoch == epoch)
+                .filter(|(_, it)| it.started_as.epoch == epoch)
                 .map(|(it, at)| (*it, *at))
                 .collect();
             let spent = count_charged(of_epoch.values(), budget);
@@ -339,6 +339,17 @@ impl Invariant for RetryBudgetInvariant {
                     let ids = started.into_iter().chain([AttemptId::from(*lease)]);
                     self.uncharged.extend(ids.map(|id| (lease.shard, task, id)));
                 }
+                Ok(())
+            }
+            // An arbiter takes tasks back from its own worker without a message. If it crashes before
+            // that is on disk, it charges them when it restarts.
+            SimObservation::Dropped { node, lease, tasks }
+                if lease.epoch.tiebreaker == Epoch::NONE.next(*node).tiebreaker =>
+            {
+                let tasks = tasks.iter().flat_map(|range| task_indexes(*range));
+                let attempt = AttemptId::from(*lease);
+                self.uncharged
+                    .extend(tasks.map(|task| (lease.shard, task, attempt)));
                 Ok(())
             }
             SimObservation::Sent { node, message, .. } => {
