@@ -9,8 +9,8 @@
 //!   by then.
 //! - A new coordinator raises no quota for [`COORDINATOR_WARMUP`], by which time every arbiter has
 //!   reported its quota.
-//! - An arbiter that steps down counts the shard's running tasks for another [`COORDINATOR_WARMUP`],
-//!   by which time its successor has reported them.
+//! - An arbiter that steps down counts the shard's running tasks for another [`QUOTA_TTL`],
+//!   by which time its successor has reported them, and then gives up their quota.
 //! - Each side of a partition has a coordinator, so up to twice as many tasks may run. This
 //!   tolerance is documented.
 
@@ -187,8 +187,10 @@ impl ShardTable {
             .own
             .retain(|job, _| wants.contains_key(job));
         for own in self.scheduler.quotas.own.values_mut() {
-            let is_over = |(at, _): &mut (Time, u32)| cx.now.since(*at) >= COORDINATOR_WARMUP;
-            self.scheduler.grants_changed |= own.handed_over.extract_if(.., is_over).count() > 0;
+            let is_over = |(at, _): &mut (Time, u32)| cx.now.since(*at) >= QUOTA_TTL;
+            for (_, leased) in own.handed_over.extract_if(.., is_over) {
+                own.holds = own.holds.saturating_sub(leased);
+            }
         }
         for (job, wants) in wants {
             let leased = self.leased_of_job(job);
