@@ -5,6 +5,7 @@
 //!   never audited, so audits follow only partitions and the loss of nodes.
 //! - Doubts only grow, and each new one causes another audit. The verdict can change either way,
 //!   since a stale outcome may itself be discarded.
+//! - A doubt can be counted before its outcomes reach the shard's replicas, so an audit waits for them.
 //!
 //! See also: `types::consumption` compares the outcomes.
 
@@ -25,6 +26,8 @@ use crate::{
 
 /// How long an audit waits for a replica's next page, and before it repeats an incomplete read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an audit waits for outcomes that have been counted. They may be lost with their nodes.
+const OUTCOMES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An audit in progress. It reads one shard at a time, from all its reachable replicas.
 #[derive(Debug)]
@@ -40,6 +43,7 @@ pub(super) struct JobAudit {
     query_number: u64,
     awaited: BTreeSet<NodeId>,
     deadline: Time,
+    outcomes_deadline: Time,
 }
 
 impl JobTable {
@@ -126,6 +130,7 @@ impl JobAudit {
             query_number: 0,
             awaited: BTreeSet::new(),
             deadline: cx.now,
+            outcomes_deadline: cx.now + OUTCOMES_TIMEOUT,
         }
     }
 
@@ -133,8 +138,7 @@ impl JobAudit {
     fn advance(&mut self, cx: &mut NodeContext) -> Option<AuditVerdict> {
         while let Some(&shard) = self.shards.last() {
             let is_overdue = cx.now >= self.deadline;
-            let is_complete = self.states.counts().done >= self.range_of(shard).count;
-            if is_complete && (is_overdue || self.awaited.is_empty()) {
+            if self.has_read(shard, cx.now) && (is_overdue || self.awaited.is_empty()) {
                 self.examine(shard);
                 self.deadline = cx.now;
             } else {
@@ -145,6 +149,15 @@ impl JobAudit {
             }
         }
         Some(self.verdict())
+    }
+
+    /// Whether the replicas have returned every task of the shard, and the outcomes behind its doubts.
+    fn has_read(&self, shard: ShardId, now: Time) -> bool {
+        let read = self.states.counts();
+        let counted = self.doubts.get(&(shard.stage, shard.number));
+        let lacks_outcomes = counted.is_some_and(|doubts| read.doubts < *doubts);
+        read.done >= self.range_of(shard).count
+            && (!lacks_outcomes || now >= self.outcomes_deadline)
     }
 
     fn query_replicas(&mut self, cx: &mut NodeContext, shard: ShardId) {

@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
 mod admission;
+mod audits;
 mod concurrency;
 mod data;
 mod environments;
