@@ -2,8 +2,8 @@
 //! failures, `retry.lost_max` after lost nodes, and a limit on attempts that nodes rejected.
 //!
 //! Each side of a network partition may spend a full budget, so the precise rules are:
-//! - The attempts that start in one epoch exceed a budget by at most one. The allowance applies
-//!   again each time the arbiter loses its state, because it may then reuse an epoch.
+//! - The attempts that start and end in one epoch exceed a budget by at most one. The allowance
+//!   applies again each time the arbiter loses its state, because it may then reuse an epoch.
 //! - A node that has reported a task as finished, or its budget as exhausted, never grants the task
 //!   again.
 //! - Attempts that their worker resumed or released count against no budget, since a node may
@@ -249,7 +249,7 @@ fn check_per_epoch_budgets(
         for budget in BUDGETS {
             let of_epoch: ChargedAttempts = attempts
                 .iter()
-                .filter(|(_, it)| it.started_as.epoch == epoch)
+                .filter(|(id, it)| id.epoch == epoch && it.started_as.epoch == epoch)
                 .map(|(it, at)| (*it, *at))
                 .collect();
             let spent = count_charged(of_epoch.values(), budget);
