@@ -42,7 +42,9 @@ pub(super) struct JobAudit {
     states: ShardTaskStates,
     query_number: u64,
     awaited: BTreeSet<NodeId>,
+    /// When the current read times out.
     deadline: Time,
+    /// When counted outcomes that no replica returns are taken for lost, in all remaining shards.
     outcomes_deadline: Time,
 }
 
