@@ -767,7 +767,9 @@ impl JobStatus {
             }
         }
         self.stop = self.stop.max(other.stop);
-        if other.audit.doubts > self.audit.doubts {
+        // Each side of a partition may have counted as many doubts, so a failure breaks the tie.
+        let rank = |verdict: &AuditVerdict| (verdict.doubts, !verdict.stale.is_empty());
+        if rank(&other.audit) > rank(&self.audit) {
             self.audit.clone_from(&other.audit);
         }
         for (stage, findings) in &other.findings {
@@ -846,19 +848,23 @@ impl JobState {
 mod tests {
     use super::*;
 
-    #[test]
-    fn cancelled_job_is_not_running_during_its_audit() {
+    fn status_with_one_doubt() -> JobStatus {
         let counts = FinishedTaskCounts {
             done: 1,
             doubts: 1,
             ..FinishedTaskCounts::default()
         };
-        let mut status = JobStatus {
+        JobStatus {
             stages: vec![(1, counts)],
             stop: None,
             findings: BTreeMap::new(),
             audit: AuditVerdict::default(),
-        };
+        }
+    }
+
+    #[test]
+    fn cancelled_job_is_not_running_during_its_audit() {
+        let mut status = status_with_one_doubt();
         assert_eq!(status.state(), JobState::Running);
 
         status.stop = Some(JobStopCause::Cancelled);
@@ -866,5 +872,19 @@ mod tests {
 
         status.audit.doubts = 1;
         assert_eq!(status.state(), JobState::Done);
+    }
+
+    #[test]
+    fn failed_audit_outweighs_a_passed_one_with_as_many_doubts() {
+        let mut passed = status_with_one_doubt();
+        passed.audit.doubts = 1;
+        let mut failed = passed.clone();
+        let tasks = TaskIndexSetSummary { tasks: 1, first: 0 };
+        failed.audit.stale.insert(0, tasks);
+
+        for (mut status, other) in [(passed.clone(), &failed), (failed.clone(), &passed)] {
+            status.join(other);
+            assert_eq!(status.state(), JobState::Failed);
+        }
     }
 }

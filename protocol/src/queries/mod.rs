@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use crate::jobs::{JobTable, LocalJobEntry};
 use crate::lattice::FinishedTaskCounts;
-use crate::message::CHUNK_BYTES;
+use crate::message::{AuditVerdict, CHUNK_BYTES};
 use crate::placement::PlacementKey;
 use crate::shards::ShardTable;
 use crate::swarm::NodeContext;
@@ -217,6 +217,7 @@ impl ClusterQueryTracker {
         }
         if let Some(mut pending) = self.open.remove(&number) {
             if let Query::Job(job) = pending.query {
+                drop_disputed_verdicts(&mut pending.responses);
                 // Merge this node's own job status into the responses, since it may already have
                 // told its user that the job is stopped while the responders do not know yet.
                 pending.responses.extend(
@@ -235,6 +236,21 @@ impl ClusterQueryTracker {
                 token: pending.token,
                 response,
             });
+        }
+    }
+}
+
+/// Ignores the audits of a job while one of its replicas sees it as unfinished. They may have been
+/// made on the other side of a partition, without the outcomes that this replica knows.
+fn drop_disputed_verdicts(responses: &mut [QueryResponse]) {
+    let statuses = responses.iter_mut().filter_map(|response| match response {
+        QueryResponse::Job { status, .. } => Some(status),
+        _ => None,
+    });
+    let statuses: Vec<_> = statuses.collect();
+    if statuses.iter().any(|it| !it.state().is_terminal()) {
+        for status in statuses {
+            status.audit = AuditVerdict::default();
         }
     }
 }

@@ -363,7 +363,7 @@ fn infer_environment(spec: &mut JobSpec, tasks: u32) {
     spec.failures_max = Some(tasks);
 }
 
-fn require_node(spec: &mut JobSpec, number: u8) {
+pub(crate) fn require_node(spec: &mut JobSpec, number: u8) {
     spec.stages[0]
         .options
         .placement
