@@ -5,6 +5,9 @@
 //! Only checked while all nodes have been linked for [`MEMBERSHIP_CONVERGENCE_TIME`] and no node
 //! has suffered a fault. Otherwise the required number of copies depends on which peers a node
 //! considered reachable. Peers that it considers full count as absent.
+//!
+//! A failure of a task with a speculative attempt is exempt, since the arbiter may discard it and let
+//! the other attempt decide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,6 +39,10 @@ pub(super) struct ReplicatedBeforeAckInvariant {
     unconfirmed: BTreeMap<(NodeId, RecordId), BTreeSet<u32>>,
     /// For each node and shard, the tasks whose outcome also exists on another node.
     replicated: BTreeMap<(NodeId, ShardId), BTreeSet<u32>>,
+    /// The tasks that were granted a speculative attempt.
+    speculated: BTreeSet<(ShardId, u32)>,
+    /// The failed attempts of such tasks.
+    discardable: BTreeSet<(LeaseId, u32)>,
     /// For each node, the members that it has seen full, and since when they have had room again.
     full_members: BTreeMap<NodeId, BTreeMap<NodeId, Option<Time>>>,
 }
@@ -113,6 +120,11 @@ impl ReplicatedBeforeAckInvariant {
                     .entry((node, (*shard, *epoch, *number)))
                     .or_insert(tasks);
             }
+            Message::Grant(grant) if grant.is_speculative => {
+                let tasks = grant.tasks.iter().flat_map(|(it, _)| task_indexes(*it));
+                self.speculated
+                    .extend(tasks.map(|task| (grant.lease.shard, task)));
+            }
             Message::Ack { lease, tasks } => return self.on_ack(history, node, *lease, tasks),
             Message::DigestsCompared { same, .. } => self.on_matching_digests(node, same),
             _ => {}
@@ -152,7 +164,11 @@ impl ReplicatedBeforeAckInvariant {
         }
         let have = self.replicated.get(&(node, lease.shard));
         let mut acknowledged = tasks.iter().flat_map(|range| task_indexes(*range));
-        match acknowledged.find(|task| !have.is_some_and(|have| have.contains(task))) {
+        let is_missing = |task: &u32| {
+            !have.is_some_and(|have| have.contains(task))
+                && !self.discardable.contains(&(lease, *task))
+        };
+        match acknowledged.find(is_missing) {
             Some(task) => Err(format!(
                 "{node:?} acknowledges task {task} of {lease:?}, but no other node has stored its outcome"
             )),
@@ -170,6 +186,13 @@ impl ReplicatedBeforeAckInvariant {
                 for (job, ..) in jobs.iter().filter(|(.., is_stored)| *is_stored) {
                     self.published.entry((node, *job)).or_default().insert(from);
                 }
+            }
+            Message::Report { lease, outcomes } => {
+                let failures = outcomes.iter().filter(|(_, it)| !it.status.is_success());
+                let tasks = failures
+                    .flat_map(|(range, _)| task_indexes(*range))
+                    .filter(|task| self.speculated.contains(&(lease.shard, *task)));
+                self.discardable.extend(tasks.map(|task| (*lease, task)));
             }
             Message::Recorded {
                 shard,
@@ -236,8 +259,11 @@ impl Invariant for ReplicatedBeforeAckInvariant {
 
 #[cfg(test)]
 mod tests {
+    use swarm_protocol::message::Grant;
+    use swarm_protocol::{AttemptStatus, Outcome};
+
     use super::super::test_history::{
-        InvariantTestFixture, TestJob, epoch, id, record, single_task,
+        InvariantTestFixture, TestJob, epoch, id, record, report, single_task,
     };
     use super::*;
 
@@ -312,5 +338,28 @@ mod tests {
         record()
             .sends(1, 3, &ack)
             .assert_violation("no other node has");
+    }
+
+    #[test]
+    fn only_a_failure_beside_a_speculative_attempt_may_be_discarded() {
+        let job = TestJob::new(1);
+        let lease = job.lease(1, 1);
+        let acknowledge = |is_speculative, status| {
+            let other_attempt = Message::Grant(Grant {
+                lease: job.lease(1, 2),
+                continues: None,
+                tasks: vec![(single_task(0), 0)],
+                checkpoints: BTreeMap::new(),
+                is_speculative,
+            });
+            let tasks = vec![single_task(0)];
+            stable_swarm(&job)
+                .delivers(1, 2, &other_attempt)
+                .delivers(3, 1, &report(lease, 0, Outcome::without_output(status)))
+                .sends(1, 3, &Message::Ack { lease, tasks })
+        };
+        acknowledge(true, AttemptStatus::TimedOut).assert_holds();
+        acknowledge(true, AttemptStatus::Exited(0)).assert_violation("no other node has");
+        acknowledge(false, AttemptStatus::TimedOut).assert_violation("no other node has");
     }
 }
