@@ -387,9 +387,9 @@ impl NodeProcess {
         self.client.run(args, DEADLINE * 2)
     }
 
-    /// Like [`Self::cli`], but runs the command in `dir`.
+    /// Like [`Self::cli`], but runs the command in `dir`, with time to send many input files.
     pub fn cli_in(&self, dir: &Path, args: &[&str]) -> Result<CommandOutput, TestClusterError> {
-        self.client.in_directory(dir).run(args, DEADLINE * 2)
+        self.client.in_directory(dir).run(args, DEADLINE * 5)
     }
 
     /// Submits a job file and returns the job's id.
