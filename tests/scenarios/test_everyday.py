@@ -19,7 +19,8 @@ from tests.harness.machine import UserMachine
 from tests.harness.paths import public_directory
 from tests.harness.prerequisites import require_installed
 
-ATTEMPTS_MAX = 3
+# Three suffice, but a slow machine may stop an attempt before it has reached all its misses.
+ATTEMPTS_MAX = 4
 # matplotlib with what it imports.
 PLOTTING_PACKAGES = "contourpy cycler fonttools kiwisolver matplotlib numpy packaging pillow pyparsing python-dateutil"
 
